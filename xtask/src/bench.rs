@@ -5,31 +5,18 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::target::{PROGRAMS, Target};
-use crate::{debian, dist, draw, envoy, image, kernels, kubernetes, machine, run};
+use crate::{chart, debian, dist, envoy, image, kernels, kubernetes, machine, run};
 
 /// Path of the results page, relative to the workspace root.
 const OUTPUT: &str = "bench/RESULTS.md";
 /// Path of the traffic chart.
-const DRAWING: &str = "bench/traffic.svg";
-/// Cargo arguments for benchmarks that generate traffic or measure a library, and so must be optimized themselves.
-const OPTIMIZED: &[&str] = &["--release", "--package=tartan-scenarios"];
-/// Cargo arguments that reuse the test programs of `cargo xtask test`.
-const UNOPTIMIZED: &[&str] = &["--workspace"];
-/// The test programs, in the order of their tables.
-const TESTS: [(&str, &[&str]); 9] = [
-    ("traffic", OPTIMIZED),
-    ("flows", OPTIMIZED),
-    ("bench", OPTIMIZED),
-    ("policies", OPTIMIZED),
-    ("feeds", OPTIMIZED),
-    ("drills", UNOPTIMIZED),
-    ("scale", UNOPTIMIZED),
-    ("starts", UNOPTIMIZED),
-    ("many_services", UNOPTIMIZED),
-];
+const CHART: &str = "bench/traffic.svg";
+/// The test programs, in the order of their tables. They only drive the release programs, so they need no optimization.
+const TESTS: [&str; 8] =
+    ["traffic", "flows", "many_services", "bench", "starts", "policies", "scale", "drills"];
 /// Tests to skip: those that compare two builds (see bench/BUILD.md), and those that belong to `cargo xtask soak`.
 const SKIPPED: [&str; 5] =
-    ["--skip=baseline::", "--skip=builds::", "--skip=release::", "--skip=records::", "--skip=screenshots::"];
+    ["--skip=baseline", "--skip=builds::", "--skip=release::", "--skip=records::", "--skip=screenshots::"];
 const INTRODUCTION: &str = "\
 # Measurements
 
@@ -48,7 +35,7 @@ const FAILED: &str = "FAILED";
 /// Builds and runs the benchmarks, and writes their tables.
 ///
 /// # Errors
-/// Fails without root, if a benchmark fails, or if none prints a table.
+/// Fails without root, if a benchmark fails or is skipped, or if none prints a table. A missed aim is only marked in its table.
 pub(crate) fn run(root: &Path) -> Result<()> {
     machine::require_root("`cargo xtask bench`")?;
     debian::ensure(&[debian::TO_BUILD, debian::TO_TEST].concat())?;
@@ -59,21 +46,26 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     kubernetes::prepare(root)?;
     let programs = stage_programs(root)?;
     let (mut tables, mut failed) = (Tables::default(), Vec::new());
-    for (test, profile) in TESTS {
-        let mut command = run::cargo(root, &["test", "--no-fail-fast", "--test", test]);
-        command.args(profile).args(["--", "--ignored", "--nocapture", "--test-threads=1"]).args(SKIPPED);
-        if let Err(error) = run::streamed(command.env("TARTAN_PROGRAMS", &programs), |line| tables.see(line))
-        {
-            println!("error: {error:#}");
+    for test in TESTS {
+        let mut command = run::cargo(root, &["test", "--workspace", "--no-fail-fast", "--test", test]);
+        command.args(["--", "--ignored", "--nocapture", "--test-threads=1"]).args(SKIPPED);
+        let mut is_skipped = false;
+        let outcome = run::streamed(command.env("TARTAN_PROGRAMS", &programs), |line| {
+            is_skipped |= line.contains("SKIPPED: ");
+            tables.see(line);
+        });
+        if outcome.inspect_err(|error| println!("error: {error:#}")).is_err() || is_skipped {
             failed.push(test);
         }
     }
     let failures: String = failed
         .iter()
-        .map(|test| format!("- **failed:** the benchmark `{test}`; its tables may be incomplete\n"))
+        .map(|test| {
+            format!("- **failed or skipped:** the benchmark `{test}`; its tables may be incomplete\n")
+        })
         .collect();
     write(root, &(machine + &failures), &tables)?;
-    ensure!(failed.is_empty(), "benchmarks failed: {}", failed.join(", "));
+    ensure!(failed.is_empty(), "benchmarks failed or were skipped: {}", failed.join(", "));
     Ok(())
 }
 
@@ -102,9 +94,9 @@ fn write(root: &Path, machine: &str, tables: &Tables) -> Result<()> {
     }
     std::fs::write(&path, &text).with_context(|| format!("cannot write {}", path.display()))?;
     println!("written: {OUTPUT}");
-    let Some(drawing) = draw::svg(&text) else { return Ok(()) };
-    std::fs::write(root.join(DRAWING), drawing).with_context(|| format!("cannot write {DRAWING}"))?;
-    println!("written: {DRAWING}");
+    let Some(chart) = chart::svg(&text) else { return Ok(()) };
+    std::fs::write(root.join(CHART), chart).with_context(|| format!("cannot write {CHART}"))?;
+    println!("written: {CHART}");
     Ok(())
 }
 
@@ -151,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_that_stops_amid_its_tables_leaves_what_it_had() {
+    fn a_failed_test_keeps_its_partial_tables() {
         let lines = "test add ... BENCH-BEGIN\n| a |\nFAILED\n\nfailures:\n    add\ntest result: FAILED.";
         assert_eq!(seen(lines).text, "\n| a |\n");
         assert!(!seen("test add ... BENCH-BEGIN\nFAILED\nfailures:").is_there());

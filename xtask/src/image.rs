@@ -69,14 +69,14 @@ pub(crate) fn pack(target: Target, version: &str, programs: &Path, to: &Path) ->
         "config": {"Env": ["PATH=/usr/bin"], "Entrypoint": ["tartand"]},
         "rootfs": {"type": "layers", "diff_ids": [unpacked]},
     });
-    let config = blob_of(&blobs, tree.path(), &config, "config.v1+json")?;
+    let config = json_blob(&blobs, tree.path(), &config, "config.v1+json")?;
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": media_type("manifest.v1+json"),
         "config": config,
         "layers": [layer],
     });
-    let mut manifest = blob_of(&blobs, tree.path(), &manifest, "manifest.v1+json")?;
+    let mut manifest = json_blob(&blobs, tree.path(), &manifest, "manifest.v1+json")?;
     // containerd takes the image name from the first annotation. Other tools use the second.
     let names = json!({
         "io.containerd.image.name": format!("docker.io/library/tartan:{version}"),
@@ -122,7 +122,7 @@ fn blob(blobs: &Path, file: &Path, kind: &str) -> Result<Map<String, Value>> {
     Ok(fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
 }
 
-fn blob_of(blobs: &Path, folder: &Path, value: &Value, kind: &str) -> Result<Map<String, Value>> {
+fn json_blob(blobs: &Path, folder: &Path, value: &Value, kind: &str) -> Result<Map<String, Value>> {
     let file = folder.join("blob");
     fs::write(&file, value.to_string())?;
     blob(blobs, &file, kind)
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_programs_give_the_same_image_and_every_blob_is_what_its_name_says() {
+    fn image_is_reproducible_and_blobs_match_their_digests() {
         let folder = tempfile::tempdir().unwrap();
         let place = |name: &str| folder.path().join(name);
         for program in PROGRAMS {

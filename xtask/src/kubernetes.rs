@@ -19,7 +19,8 @@ Examples:
   cargo xtask kubernetes down";
 
 /// The Debian packages that nodes and their images need, in addition to the cached downloads.
-const TO_RUN: &[&str] = &["iproute2", "iptables", "nftables", "busybox-static", "debian-archive-keyring"];
+const NODE_PACKAGES: &[&str] =
+    &["iproute2", "iptables", "nftables", "busybox-static", "debian-archive-keyring"];
 /// The exit code of `tartan-kubernetes fetch` if micromamba is missing.
 const NO_MICROMAMBA: i32 = 2;
 /// Cargo arguments that build the programs. They include one test target, because cargo would otherwise recompile all
@@ -27,9 +28,9 @@ const NO_MICROMAMBA: i32 = 2;
 pub(crate) const BUILD: [&str; 5] = ["build", "--workspace", "--bins", "--test", "uninstall"];
 
 /// The environment variable that holds the name of the cluster that tests share.
-pub(crate) const SHARED: &str = "TARTAN_KUBERNETES";
+pub(crate) const SHARED_CLUSTER_VARIABLE: &str = "TARTAN_KUBERNETES";
 /// The test programs that use the shared cluster.
-const SHARING: [&str; 4] = ["cluster", "kube_proxy", "policy", "uninstall"];
+const SHARED_CLUSTER_PROGRAMS: [&str; 4] = ["cluster", "kube_proxy", "policy", "uninstall"];
 
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
@@ -62,7 +63,7 @@ pub(crate) enum Verb {
 /// # Errors
 /// Fails if a build fails or the cluster does not start.
 pub(crate) fn run(root: &Path, verb: &Verb) -> Result<()> {
-    debian::ensure(&[debian::TO_BUILD, TO_RUN].concat())?;
+    debian::ensure(&[debian::TO_BUILD, NODE_PACKAGES].concat())?;
     if let Verb::Up { .. } = verb {
         machine::require_root("`cargo xtask kubernetes up`")?;
     }
@@ -89,7 +90,7 @@ pub(crate) fn with_cluster(
     programs: &BTreeSet<String>,
     tests: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let is_needed = SHARING.iter().any(|program| programs.contains(*program));
+    let is_needed = SHARED_CLUSTER_PROGRAMS.iter().any(|program| programs.contains(*program));
     // Build the programs that the nodes run.
     run::shown(&mut run::cargo(root, &BUILD))?;
     if !prepare(root)? || !is_needed {
@@ -113,7 +114,7 @@ pub(crate) fn fetch(root: &Path) -> Result<()> {
 /// # Errors
 /// Fails if a download fails or the image cannot be built.
 pub(crate) fn prepare(root: &Path) -> Result<bool> {
-    debian::ensure(TO_RUN)?;
+    debian::ensure(NODE_PACKAGES)?;
     let fetched = program(root)?.arg("fetch").status().context("cannot start tartan-kubernetes")?;
     if fetched.code() == Some(NO_MICROMAMBA) {
         return Ok(false);

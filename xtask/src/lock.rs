@@ -16,9 +16,9 @@ use crate::stop::Stop;
 
 const PATH: &str = "/run/lock/tartan-test";
 /// The environment variable that tells a test that the test runner already holds the lock.
-pub(crate) const HELD: &str = "TARTAN_TEST_LOCK_HELD";
+pub(crate) const LOCK_HELD_VARIABLE: &str = "TARTAN_TEST_LOCK_HELD";
 /// How often to check for a signal while waiting for the lock.
-const LOOK: Duration = Duration::from_millis(100);
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A guard that releases the lock when it is dropped.
 pub(crate) struct Lock {
@@ -70,7 +70,7 @@ fn wait(file: File, how: FlockArg, stop: &Stop) -> Result<Lock> {
     // If the caller stops waiting, the send fails and the lock is released.
     std::thread::spawn(move || sender.send(Flock::lock(file, how)));
     loop {
-        match locked.recv_timeout(LOOK) {
+        match locked.recv_timeout(SIGNAL_POLL_INTERVAL) {
             Ok(Ok(file)) => return Ok(Lock { _file: file }),
             Ok(Err((_, errno))) => return Err(errno).with_context(|| format!("cannot lock {PATH}")),
             Err(RecvTimeoutError::Timeout) if !stop.is_requested() => {}

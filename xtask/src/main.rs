@@ -4,11 +4,11 @@
 
 mod bench;
 mod bless;
+mod chart;
 mod crates;
 mod debian;
 mod deny;
 mod dist;
-mod draw;
 mod envoy;
 mod image;
 mod kernels;
@@ -121,7 +121,8 @@ fn dispatch(verb: Verb, root: &std::path::Path) -> Result<ExitCode> {
 fn workspace_root() -> Result<PathBuf> {
     let manifest =
         std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    let root = PathBuf::from(manifest).parent().map(PathBuf::from).context("the xtask directory has no parent")?;
+    let root =
+        PathBuf::from(manifest).parent().map(PathBuf::from).context("the xtask directory has no parent")?;
     anyhow::ensure!(
         root.join("Cargo.toml").is_file(),
         "no Cargo.toml in {}: run `cargo xtask`",

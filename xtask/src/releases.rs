@@ -9,7 +9,7 @@ use crate::target::{PROGRAMS, Target};
 use crate::{dist, image, machine, run};
 
 /// Builds the missing cache entries: the programs of release 0.1.0, the programs and the image of commit 24696540, and the
-/// Debian package of commit 54023dff.
+/// Debian packages of commits 54023dff and 24696540.
 ///
 /// # Errors
 /// Fails if a commit cannot be checked out or built.
@@ -17,11 +17,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     // The test that uses this package does not measure time, so use the profile that builds fastest.
     build_once(root, "54023dff", "54023dff", |source, to| {
         build(source, "try")?;
-        run::shown(
-            run::cargo(source, &["xtask", "dist", "--programs", "target/try"]).env_remove("CARGO_TARGET_DIR"),
-        )?;
-        let package = format!("target/dist/tartan_0.1.0_{}.deb", Target::NATIVE.name());
-        dist::copy(&source.join(package), &to.join("tartan.deb"), 0o644)
+        package(source, &source.join("target/try"), "0.1.0", to)
     })?;
     for (name, commit, profile) in [("0.1.0", "1dd1ae1", "release"), ("24696540", "24696540", "try")] {
         build_once(root, name, commit, |source, to| {
@@ -34,7 +30,16 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     if !cache.join("image.tar").exists() {
         fs::rename(image::pack(Target::NATIVE, "0.2.0", &cache, &cache)?, cache.join("image.tar"))?;
     }
-    Ok(())
+    build_once(root, "24696540-package", "24696540", |source, to| package(source, &cache, "0.2.0", to))
+}
+
+/// Packs `programs` with the packaging code of the checkout `source`, and copies the package to the directory `to`.
+fn package(source: &Path, programs: &Path, version: &str, to: &Path) -> Result<()> {
+    run::shown(
+        run::cargo(source, &["xtask", "dist", "--programs"]).arg(programs).env_remove("CARGO_TARGET_DIR"),
+    )?;
+    let package = format!("target/dist/tartan_{version}_{}.deb", Target::NATIVE.name());
+    dist::copy(&source.join(package), &to.join("tartan.deb"), 0o644)
 }
 
 /// Checks out a commit and calls `fill(source, output)`, unless the cache already has the entry `name`.

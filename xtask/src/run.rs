@@ -56,14 +56,14 @@ pub(crate) fn shown(command: &mut Command) -> Result<()> {
 /// # Errors
 /// Fails if the command cannot be started, its output cannot be read, or it exits with a nonzero status.
 pub(crate) fn streamed(command: &mut Command, see: impl FnMut(&str)) -> Result<()> {
-    streamed_as(command, |_| Ok(()), see)
+    streamed_with_start_hook(command, |_| Ok(()), see)
 }
 
 /// Runs a command like [`streamed`], and calls `begun` with the child process as soon as it has started.
 ///
 /// # Errors
 /// Fails in the same cases as [`streamed`], or if `begun` fails.
-pub(crate) fn streamed_as(
+pub(crate) fn streamed_with_start_hook(
     command: &mut Command,
     begun: impl FnOnce(&Child) -> Result<()>,
     mut see: impl FnMut(&str),
@@ -75,7 +75,7 @@ pub(crate) fn streamed_as(
         .with_context(|| format!("cannot start `{}`", line_of(command)))?;
     begun(&child)?;
     if let Some(output) = child.stdout.take() {
-        pass_on(BufReader::new(output), &mut std::io::stdout().lock(), &mut see)?;
+        forward_lines(BufReader::new(output), &mut std::io::stdout().lock(), &mut see)?;
     }
     let status = child.wait()?;
     if !status.success() {
@@ -106,7 +106,7 @@ pub(crate) fn works(command: &mut Command) -> bool {
 }
 
 /// Formats a duration for display, such as `4.2 s` or `3 min 07 s`.
-pub(crate) fn spoken(duration: Duration) -> String {
+pub(crate) fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     if seconds < 60 {
         format!("{:.1} s", duration.as_secs_f64())
@@ -128,7 +128,7 @@ fn line_of(command: &Command) -> String {
 
 /// Copies each line of `output` to `out`, and passes it to `see`. Invalid UTF-8 is copied unchanged, because a test may print
 /// any bytes.
-fn pass_on(mut output: impl BufRead, out: &mut impl Write, see: &mut impl FnMut(&str)) -> Result<()> {
+fn forward_lines(mut output: impl BufRead, out: &mut impl Write, see: &mut impl FnMut(&str)) -> Result<()> {
     let mut line = Vec::new();
     while output.read_until(b'\n', &mut line)? > 0 {
         out.write_all(&line)?;
@@ -144,9 +144,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_well() {
-        assert_eq!(spoken(Duration::from_millis(4_240)), "4.2 s");
-        assert_eq!(spoken(Duration::from_secs(187)), "3 min 07 s");
+    fn durations_are_formatted_for_display() {
+        assert_eq!(format_duration(Duration::from_millis(4_240)), "4.2 s");
+        assert_eq!(format_duration(Duration::from_secs(187)), "3 min 07 s");
     }
 
     #[test]
@@ -158,9 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn every_line_is_passed_on_as_it_is_and_seen_once() {
+    fn every_line_is_forwarded_unchanged_and_reported_once() {
         let (mut out, mut seen) = (Vec::new(), Vec::new());
-        pass_on(&b"a\n\xff\nb"[..], &mut out, &mut |line| seen.push(line.to_owned())).unwrap();
+        forward_lines(&b"a\n\xff\nb"[..], &mut out, &mut |line| seen.push(line.to_owned())).unwrap();
         assert_eq!(out, b"a\n\xff\nb");
         assert_eq!(seen, ["a", "\u{fffd}", "b"]);
     }

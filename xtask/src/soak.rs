@@ -28,12 +28,12 @@ Examples:
 /// The file that receives the results of a complete run, relative to the workspace. `bench/SOAK.md` summarizes it.
 const OUTPUT: &str = "target/soak.md";
 /// The marker that a test prints before a row for the results table. It may appear anywhere in a line.
-const MARK: &str = "SOAK-ROW ";
+const ROW_MARKER: &str = "SOAK-ROW ";
 const HEADER: &str = "| what | figure | aim | took |\n|---|---|---|---|\n";
 /// The environment variable that makes tests assert Tartan's timing guarantees.
 const PROMISED_TIMES: &str = "TARTAN_PROMISED_TIMES";
 /// How often to check for a signal while tests run.
-const LOOK: Duration = Duration::from_millis(100);
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -66,7 +66,11 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     }
     println!("\n{table}");
     ensure!(!stop.is_requested(), "stopped by a signal");
-    ensure!(failed.is_empty(), "some rows failed; to rerun them: cargo xtask soak --only {}", failed.join(" --only "));
+    ensure!(
+        failed.is_empty(),
+        "some rows failed; to rerun them: cargo xtask soak --only {}",
+        failed.join(" --only ")
+    );
     if options.only.is_empty() { write(root, &table) } else { Ok(()) }
 }
 
@@ -97,7 +101,7 @@ fn run_row(root: &Path, row: &Row, stop: &Stop, table: &mut String) -> Result<()
         Err(_) if stop.is_requested() => "stopped",
         Err(_) => "FAILED",
     };
-    println!("--- {}: {figure} after {}", row.name, run::spoken(took));
+    println!("--- {}: {figure} after {}", row.name, run::format_duration(took));
     table.push_str(&output.rows);
     if output.rows.is_empty() || outcome.is_err() {
         table.push_str(&format!("| {} | {figure} | passed | {} s |\n", row.what, took.as_secs()));
@@ -113,7 +117,7 @@ fn stream(tests: &mut Command, stop: &Stop, see: impl FnMut(&str)) -> Result<()>
         let pass_signals_on = move |child: &Child| -> Result<()> {
             let group = Pid::from_raw(i32::try_from(child.id())?);
             scope.spawn(move || {
-                while end.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+                while end.recv_timeout(SIGNAL_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     if stop.is_requested() {
                         // Use standard error, because the thread that forwards the tests' output holds the lock on standard
                         // output.
@@ -127,7 +131,7 @@ fn stream(tests: &mut Command, stop: &Stop, see: impl FnMut(&str)) -> Result<()>
             Ok(())
         };
         // Use a separate process group, so that Ctrl-C reaches the tests only once, through this process.
-        let outcome = run::streamed_as(tests.process_group(0), pass_signals_on, see);
+        let outcome = run::streamed_with_start_hook(tests.process_group(0), pass_signals_on, see);
         drop(running);
         outcome
     })
@@ -143,7 +147,7 @@ struct TestOutput {
 
 impl TestOutput {
     fn see(&mut self, line: &str) {
-        if let Some((_, row)) = line.split_once(MARK) {
+        if let Some((_, row)) = line.split_once(ROW_MARKER) {
             self.rows.push_str(row);
             self.rows.push('\n');
         } else if line.contains(SKIPPED) {
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_is_refused_with_the_names_that_there_are() {
+    fn error_for_an_unknown_name_lists_the_valid_names() {
         let parse = |names: &[&str]| {
             let flags = names.iter().flat_map(|name| ["--only", *name]);
             let words = ["soak"].into_iter().chain(flags);

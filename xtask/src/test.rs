@@ -59,7 +59,7 @@ pub(crate) enum Step {
 
 /// How many tests run concurrently in addition to one per core. Most tests wait for servers and timeouts. The number is still
 /// small, because starting an agent briefly occupies a core, and some tests expect other nodes to react within a second.
-const MORE: usize = 2;
+const EXTRA_CONCURRENT_TESTS: usize = 2;
 
 /// Runs the selected steps. The last line of output gives the totals of all tests.
 ///
@@ -78,7 +78,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
     }
     let stop = Stop::on_signals()?;
     let cores = std::thread::available_parallelism()?.get();
-    let labs = options.labs.map_or(cores + MORE, usize::from);
+    let labs = options.labs.map_or(cores + EXTRA_CONCURRENT_TESTS, usize::from);
     let run = Run {
         root,
         stop,
@@ -180,7 +180,7 @@ impl Run<'_> {
         if failures.is_empty() && !self.options.filter.names.is_empty() && self.tally == Tally::default() {
             failures.push("FAILED: no test matches the filter".into());
         }
-        println!("\ntotal: {}", run::spoken(begin.elapsed()));
+        println!("\ntotal: {}", run::format_duration(begin.elapsed()));
         for failure in &failures {
             println!("{failure}");
             // A failed lint or build has no failed tests. Count at least one failure, so that the totals do not look like a
@@ -197,7 +197,7 @@ impl Run<'_> {
         let begin = Instant::now();
         let result = self.step(step);
         let word = if result.is_ok() { "ok" } else { "FAILED" };
-        println!("--- {}: {word} after {}", step.name(), run::spoken(begin.elapsed()));
+        println!("--- {}: {word} after {}", step.name(), run::format_duration(begin.elapsed()));
         result
     }
 
@@ -216,7 +216,7 @@ impl Run<'_> {
             Step::Deny => deny::run(self.root),
             Step::Web => web::run(self.root),
             Step::Build => self.build(),
-            Step::Unit => self.tests(Part::Unit, self.cores + MORE),
+            Step::Unit => self.tests(Part::Unit, self.cores + EXTRA_CONCURRENT_TESTS),
             Step::Workflows => self.workflows(),
             Step::Caches => step.check_privileges().and_then(|()| fill_caches(self.root)),
             Step::Scenarios => self.in_labs(step, Part::Scenarios),
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_called_by_their_names() {
+    fn step_names_match_the_command_line() {
         assert_eq!(Step::Scenarios.name(), "scenarios");
     }
 }

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 
-use workspace::{Breach, Workspace};
+use workspace::{Violation, Workspace};
 
 /// Reads the workspace, runs every lint, and prints one line per violation.
 ///
@@ -22,12 +22,12 @@ use workspace::{Breach, Workspace};
 /// Fails if the workspace cannot be read or a lint finds a violation.
 pub(crate) fn run(root: &Path) -> Result<()> {
     let workspace = read::workspace(root)?;
-    let breaches = breaches(&workspace);
-    for breach in &breaches {
+    let violations = violations(&workspace);
+    for breach in &violations {
         println!("{breach}");
     }
-    if !breaches.is_empty() {
-        bail!("tidy: {} violations", breaches.len());
+    if !violations.is_empty() {
+        bail!("tidy: {} violations", violations.len());
     }
     println!(
         "tidy: {} crates and {} files pass every lint",
@@ -37,8 +37,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     Ok(())
 }
 
-fn breaches(workspace: &Workspace) -> Vec<Breach> {
-    let mut found: Vec<Breach> = [layers::LINTS, sources::LINTS, agent::LINTS, cycles::LINTS]
+fn violations(workspace: &Workspace) -> Vec<Violation> {
+    let mut found: Vec<Violation> = [layers::LINTS, sources::LINTS, agent::LINTS, cycles::LINTS]
         .concat()
         .iter()
         .flat_map(|lint| lint(workspace))

@@ -52,18 +52,18 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     if has(&options.up, "--demo") {
         // Skip the connectivity matrix, because the demo's policies deny traffic between most pods.
         lab.lab("status")?;
-        if is_interactive() && said_yes("\nserve the live page of its traffic? [y/N] ")? {
+        if is_interactive() && confirm("\nserve the live page of its traffic? [y/N] ")? {
             return lab.serve_page();
         }
-        println!("\nTo see its traffic:\n  {} --lab {} ui", lab.spoken_program(), lab.name);
+        println!("\nTo see its traffic:\n  {} --lab {} ui", lab.display_path(), lab.name);
         return lab.offer_down();
     }
     let shown = lab.show();
-    lab.say_what_next();
+    lab.print_next_steps();
     lab.offer_down()?;
     if shown.is_ok()
         && is_interactive()
-        && said_yes("\nstart a demo shop, and serve the live page of its traffic? [y/N] ")?
+        && confirm("\nstart a demo shop, and serve the live page of its traffic? [y/N] ")?
     {
         let demo = Lab { name: DEMO_NAME, ..lab };
         demo.up(&["--demo", "--name", DEMO_NAME].map(str::to_owned))?;
@@ -89,7 +89,7 @@ impl Lab<'_> {
         let arguments = up_arguments(flags);
         run::shown(&mut run::command(&self.program, self.root, &words(&arguments)))
             .with_context(|| format!("the lab did not start; clean up with `{}`", self.down_command()))?;
-        println!("up after {}", run::spoken(begin.elapsed()));
+        println!("up after {}", run::format_duration(begin.elapsed()));
         Ok(())
     }
 
@@ -103,8 +103,8 @@ impl Lab<'_> {
         run::shown(&mut run::command(&self.program, self.root, &["lab", verb, "--name", self.name]))
     }
 
-    fn say_what_next(&self) {
-        let (tartan, lab, flag) = (self.spoken_program(), self.name, self.name_flag());
+    fn print_next_steps(&self) {
+        let (tartan, lab, flag) = (self.display_path(), self.name, self.name_flag());
         println!("\nTry next:");
         println!("  {tartan} --lab {lab} --node n1 peers    # how n1 reaches the others");
         println!("  {tartan} lab fault add kill n2{flag}    # kill an agent: traffic continues");
@@ -121,7 +121,7 @@ impl Lab<'_> {
     }
 
     fn offer_down(&self) -> Result<()> {
-        if is_interactive() && said_yes("\ntake the lab down now? [y/N] ")? {
+        if is_interactive() && confirm("\ntake the lab down now? [y/N] ")? {
             return self.lab("down");
         }
         println!("\nThe lab stays up. To take it down:\n  {}", self.down_command());
@@ -129,7 +129,7 @@ impl Lab<'_> {
     }
 
     fn down_command(&self) -> String {
-        format!("{} lab down{}", self.spoken_program(), self.name_flag())
+        format!("{} lab down{}", self.display_path(), self.name_flag())
     }
 
     fn name_flag(&self) -> String {
@@ -137,7 +137,7 @@ impl Lab<'_> {
     }
 
     /// Returns the program's path as the user would type it in the workspace root.
-    fn spoken_program(&self) -> String {
+    fn display_path(&self) -> String {
         self.program.strip_prefix(self.root).unwrap_or(&self.program).display().to_string()
     }
 }
@@ -173,7 +173,7 @@ fn is_interactive() -> bool {
     std::io::stdin().is_terminal()
 }
 
-fn said_yes(question: &str) -> Result<bool> {
+fn confirm(question: &str) -> Result<bool> {
     print!("{question}");
     std::io::stdout().flush()?;
     let mut answer = String::new();
@@ -202,7 +202,7 @@ mod tests {
     /// `cargo xtask try` builds the agent without the `kubernetes` store. No CI step does that, so check that only one file
     /// refers to the store.
     #[test]
-    fn only_the_start_of_a_backend_names_the_store_kubernetes() {
+    fn only_backend_startup_refers_to_the_kubernetes_store() {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../apps/tartand/src");
         let words = ["-rlE", "--exclude-dir=kube", "tartan_store_kube|(cluster|super)::kube", "."];
         assert_eq!(

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configurations_in_the_documentation_are_right() {
+    fn configurations_in_the_documentation_parse() {
         let is_ours = |plugin: &Value| plugin["type"] == "tartan-cni";
         let mut count = 0;
         for block in tartan_docs::blocks().into_iter().filter(|block| block.language == "json") {

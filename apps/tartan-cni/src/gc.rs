@@ -16,10 +16,10 @@ pub(crate) struct GcConf {
     pub(crate) name: ListName,
     #[serde(default = "NetConf::default_socket")]
     pub(crate) socket: String,
-    #[serde(default, rename = "cni.dev/valid-attachments", deserialize_with = "said")]
+    #[serde(default, rename = "cni.dev/valid-attachments", deserialize_with = "null_as_empty")]
     valid: Option<Vec<Attachment>>,
     /// Older name of `valid-attachments`, from an earlier text of the specification. The reference library sends both keys.
-    #[serde(default, rename = "cni.dev/attachments", deserialize_with = "said")]
+    #[serde(default, rename = "cni.dev/attachments", deserialize_with = "null_as_empty")]
     attachments: Option<Vec<Attachment>>,
 }
 
@@ -54,6 +54,6 @@ impl GcConf {
     }
 }
 
-fn said<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Attachment>>, D::Error> {
+fn null_as_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Attachment>>, D::Error> {
     Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }

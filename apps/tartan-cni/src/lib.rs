@@ -4,7 +4,7 @@
 //! podman 5, which does not support CNI, runs it with a subcommand. When the program is named `loopback`, it acts as the
 //! `loopback` plugin.
 
-mod ask;
+mod agent_client;
 mod config;
 mod environment;
 mod failure;
@@ -35,8 +35,8 @@ pub fn main() -> ExitCode {
     let mut words = env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
     if let Some(verb) = words.next() {
         return match podman::command(&verb, words.next().as_deref(), deadline) {
-            Ok(answer) => say(answer, ExitCode::SUCCESS),
-            Err(failure) => say(Some(json!({"error": failure.msg})), ExitCode::FAILURE),
+            Ok(answer) => print_answer(answer, ExitCode::SUCCESS),
+            Err(failure) => print_answer(Some(json!({"error": failure.msg})), ExitCode::FAILURE),
         };
     }
     let text = config::read(std::io::stdin().lock());
@@ -47,13 +47,13 @@ pub fn main() -> ExitCode {
         false => serve::command(&Environment::of_process(), &text, deadline),
     });
     match served {
-        Ok(answer) => say(answer, ExitCode::SUCCESS),
-        Err(failure) => say(Some(failure.json(version)), ExitCode::FAILURE),
+        Ok(answer) => print_answer(answer, ExitCode::SUCCESS),
+        Err(failure) => print_answer(Some(failure.json(version)), ExitCode::FAILURE),
     }
 }
 
 /// Prints the answer for the runtime. If the write fails, the command fails, so that the runtime retries it.
-fn say(answer: Option<Value>, code: ExitCode) -> ExitCode {
+fn print_answer(answer: Option<Value>, code: ExitCode) -> ExitCode {
     let Some(answer) = answer else { return code };
     match writeln!(std::io::stdout().lock(), "{answer:#}") {
         Ok(()) => code,
@@ -62,4 +62,4 @@ fn say(answer: Option<Value>, code: ExitCode) -> ExitCode {
 }
 
 /// The result of a command: optional JSON for standard output, or an error.
-type Served = Result<Option<Value>, Failure>;
+type CommandResult = Result<Option<Value>, Failure>;

@@ -17,7 +17,7 @@ use tartan_api::conflist::SIGNATURE;
 
 use crate::environment::Environment;
 use crate::failure::{Failure, code};
-use crate::{Served, config, netns, serve};
+use crate::{CommandResult, config, netns, serve};
 
 const NAME: &str = "lo";
 /// The index of `lo` in every network namespace (`LOOPBACK_IFINDEX`).
@@ -26,7 +26,7 @@ const INDEX: i32 = 1;
 const HEADER: usize = 16;
 
 /// Runs the runtime's command.
-pub(crate) fn command(environment: &Environment, text: &[u8]) -> Served {
+pub(crate) fn command(environment: &Environment, text: &[u8]) -> CommandResult {
     match environment.command()? {
         "ADD" => {
             let version = config::version(text)?;

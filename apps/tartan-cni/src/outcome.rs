@@ -10,7 +10,7 @@ use tartan_model::{Family, IfName, InterfaceAddress, Mac, Mtu};
 use crate::failure::{Failure, code};
 
 /// Fails if an earlier plugin in the chain has already created an interface with this name in the container.
-pub(crate) fn has_room(conf: &NetConf, interface: &IfName, sandbox: &str) -> Result<(), Failure> {
+pub(crate) fn ensure_name_is_free(conf: &NetConf, interface: &IfName, sandbox: &str) -> Result<(), Failure> {
     let before = conf.prev_result.as_ref().and_then(|result| result.position(interface, sandbox));
     match before {
         None => Ok(()),

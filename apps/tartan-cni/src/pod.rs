@@ -34,14 +34,14 @@ mod tests {
     }
 
     #[test]
-    fn the_pod_is_whom_kubernetes_says() {
+    fn pod_name_comes_from_kubernetes_args() {
         assert_eq!(pod("team", "web-0", "c1").as_deref(), Ok("team/web-0"));
         assert_eq!(pod("team", "No Name", "c1"), Err(code::ENVIRONMENT));
         assert_eq!(pod("Team", "", "c1"), Err(code::ENVIRONMENT));
     }
 
     #[test]
-    fn without_kubernetes_the_name_is_made_up() {
+    fn without_kubernetes_the_name_is_derived() {
         assert_eq!(pod("", "", "c1").as_deref(), Ok("default/c1"));
         assert_eq!(pod("", "quirky_Tesla", "c1").as_deref(), Ok("default/quirky-tesla"));
         assert_eq!(pod("", "___", "c1").as_deref(), Ok("default/c1"));

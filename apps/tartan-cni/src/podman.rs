@@ -12,13 +12,13 @@ use tartan_api::cni::Add;
 use tartan_api::netavark::{self, API_VERSION, Attachment, PodmanError};
 
 use crate::failure::{Failure, code};
-use crate::{Served, ask, config, netns, serve};
+use crate::{CommandResult, agent_client, config, netns, serve};
 
 /// Number of user IDs that `/proc/self/uid_map` shows in the host's initial user namespace.
 const ALL_USERS: &str = "4294967295";
 
 /// Runs podman's subcommand `verb`. `netns` is the argument after the subcommand.
-pub(crate) fn command(verb: &str, netns: Option<&str>, deadline: Instant) -> Served {
+pub(crate) fn command(verb: &str, netns: Option<&str>, deadline: Instant) -> CommandResult {
     match (verb, netns) {
         ("info", _) => Ok(Some(json!({"version": tartan_api::VERSION, "api_version": API_VERSION}))),
         ("create", _) => create(&config::read(stdin().lock())?),
@@ -36,7 +36,7 @@ pub(crate) fn command(verb: &str, netns: Option<&str>, deadline: Instant) -> Ser
 }
 
 /// Fills in the defaults of a new network's definition, which podman then stores. The agent is not involved.
-fn create(text: &[u8]) -> Served {
+fn create(text: &[u8]) -> CommandResult {
     refuse_rootless()?;
     let network: netavark::Network = config::from_json(text)?;
     let created = netavark::complete_network(&network, config::from_json(text)?).map_err(refused)?;
@@ -50,7 +50,7 @@ fn create(text: &[u8]) -> Served {
     Ok(Some(created))
 }
 
-fn setup(text: &[u8], path: &str, deadline: Instant) -> Served {
+fn setup(text: &[u8], path: &str, deadline: Instant) -> CommandResult {
     refuse_rootless()?;
     let attachment: Attachment = config::from_json(text)?;
     let add = attachment.add(path).map_err(refused)?;
@@ -58,16 +58,16 @@ fn setup(text: &[u8], path: &str, deadline: Instant) -> Served {
     attach(attachment.network.socket(), add, deadline).map_err(|failure| failure.about(&whom))
 }
 
-fn attach(socket: &str, add: Add, deadline: Instant) -> Served {
+fn attach(socket: &str, add: Add, deadline: Instant) -> CommandResult {
     let netns = netns::open(Path::new(&add.netns))?;
     // podman sends no teardown after a reboot or a crash, so this container ID may still have an interface.
     serve::detach_before_add(socket, add.key.clone(), deadline)?;
-    let answer = ask::for_add(socket, add, netns.as_fd(), deadline).map_err(of_old_agent)?;
+    let answer = agent_client::for_add(socket, add, netns.as_fd(), deadline).map_err(explain_old_agent)?;
     Ok(Some(netavark::status(&serve::added(socket, answer)?)))
 }
 
 /// Removes an interface. podman never retries, so the request is queued for the next agent if no agent is running.
-fn teardown(text: &[u8], deadline: Instant) -> Served {
+fn teardown(text: &[u8], deadline: Instant) -> CommandResult {
     let attachment: Attachment = config::from_json(text)?;
     serve::detach(attachment.network.socket(), attachment.key(), deadline).map(|()| None)
 }
@@ -92,7 +92,7 @@ fn refused(error: PodmanError) -> Failure {
 
 /// Replaces the error of an agent that does not support podman with advice to upgrade the agent. This case occurs because an
 /// upgrade replaces the plugin first.
-fn of_old_agent(failure: Failure) -> Failure {
+fn explain_old_agent(failure: Failure) -> Failure {
     if failure.msg.contains("unknown field `container`") {
         let msg = "the agent is an older release that does not support podman containers: upgrade the agent";
         return Failure::new(failure.code, msg);

@@ -12,13 +12,13 @@ use tartan_model::{AttachmentKey, PodName};
 
 use crate::environment::{self, Environment, PodArgs};
 use crate::failure::{Failure, code};
-use crate::{Served, ask, config, gc, netns, outcome, pod};
+use crate::{CommandResult, agent_client, config, gc, netns, outcome, pod};
 
 /// Maximum duration of one CNI command.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the command that the runtime set in `CNI_COMMAND`.
-pub(crate) fn command(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
+pub(crate) fn command(environment: &Environment, text: &[u8], deadline: Instant) -> CommandResult {
     match environment.command()? {
         "ADD" if config::is_paused(text) => Err(Failure::new(
             code::TRY_AGAIN,
@@ -44,7 +44,7 @@ pub(crate) fn unknown(command: &str) -> Failure {
     Failure::new(code::ENVIRONMENT, msg)
 }
 
-fn add(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
+fn add(environment: &Environment, text: &[u8], deadline: Instant) -> CommandResult {
     let conf = config::parse(text)?;
     let key = environment.key()?;
     let args = environment.pod_args()?;
@@ -60,11 +60,11 @@ fn attach(
     pod: PodName,
     args: &PodArgs,
     deadline: Instant,
-) -> Served {
+) -> CommandResult {
     config::supported(&conf)?;
     let path = environment.netns()?;
     let netns = netns::open(Path::new(path))?;
-    outcome::has_room(&conf, &key.interface, path)?;
+    outcome::ensure_name_is_free(&conf, &key.interface, path)?;
     let labels = conf.args.cni.label_map().map_err(|error| Failure::new(code::CONFIG, error.to_string()))?;
     let mut ips = conf.ips().map_err(|error| Failure::new(code::CONFIG, error.to_string()))?;
     if ips.is_empty() {
@@ -88,13 +88,13 @@ fn attach(
         bandwidth: conf.runtime_config.bandwidth.limits(),
         container: None,
     };
-    let answer = ask::for_add(&conf.socket, request, netns.as_fd(), deadline)?;
+    let answer = agent_client::for_add(&conf.socket, request, netns.as_fd(), deadline)?;
     Ok(Some(outcome::result(conf.clone(), &added(&conf.socket, answer)?, path)))
 }
 
 /// Handles DEL, which is idempotent, prints nothing, and does not need the namespace (it may be gone). Unused configuration
 /// fields, such as `prevResult`, are not parsed, so an error in them cannot leak an address.
-fn del(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
+fn del(environment: &Environment, text: &[u8], deadline: Instant) -> CommandResult {
     let socket = config::socket(text)?;
     let key = environment.key()?;
     let pod = environment.pod_args().and_then(|args| pod::identity(&args, &key.container));
@@ -105,12 +105,12 @@ fn del(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
 
 /// Asks the agent to remove an interface. Succeeds if the agent does not know the interface.
 pub(crate) fn detach(socket: &str, key: AttachmentKey, deadline: Instant) -> Result<(), Failure> {
-    removed(ask::for_del(socket, Del { key }, deadline))
+    removed(agent_client::for_del(socket, Del { key }, deadline))
 }
 
 /// Asks the agent to remove any leftovers of an interface that is about to be added.
 pub(crate) fn detach_before_add(socket: &str, key: AttachmentKey, deadline: Instant) -> Result<(), Failure> {
-    removed(ask::for_del_before_add(socket, Del { key }, deadline))
+    removed(agent_client::for_del_before_add(socket, Del { key }, deadline))
 }
 
 fn removed(outcome: Result<Value, Failure>) -> Result<(), Failure> {
@@ -120,7 +120,7 @@ fn removed(outcome: Result<Value, Failure>) -> Result<(), Failure> {
     }
 }
 
-fn check(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
+fn check(environment: &Environment, text: &[u8], deadline: Instant) -> CommandResult {
     config::needs("CHECK", Version::V0_4_0, text)?;
     let conf = config::parse(text)?;
     let key = environment.key()?;
@@ -129,7 +129,12 @@ fn check(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
     compare(environment, &conf, key, deadline).map_err(|failure| failure.about(&whom))
 }
 
-fn compare(environment: &Environment, conf: &NetConf, key: AttachmentKey, deadline: Instant) -> Served {
+fn compare(
+    environment: &Environment,
+    conf: &NetConf,
+    key: AttachmentKey,
+    deadline: Instant,
+) -> CommandResult {
     let wrong = |what: String| Failure::new(code::CONFIG, what);
     let path = environment.netns()?;
     let netns = netns::open(Path::new(path))?;
@@ -137,20 +142,20 @@ fn compare(environment: &Environment, conf: &NetConf, key: AttachmentKey, deadli
     let result = result.ok_or_else(|| wrong("a CHECK needs prevResult, the result of the ADD".into()))?;
     let listed = result.listed(&key.interface, path).map_err(|error| wrong(error.to_string()))?;
     let request = Request::Check(Check { key, listed });
-    ask::patiently(&conf.socket, &request, Some(netns.as_fd()), deadline).map(|_| None)
+    agent_client::with_retries(&conf.socket, &request, Some(netns.as_fd()), deadline).map(|_| None)
 }
 
-fn gc(text: &[u8], deadline: Instant) -> Served {
+fn gc(text: &[u8], deadline: Instant) -> CommandResult {
     config::needs("GC", Version::V1_1_0, text)?;
     let conf = gc::parse(text)?;
     let whom = format!("network {}", conf.name);
     let request = Request::Gc(Gc { valid: conf.valid()?, list: conf.name });
-    ask::patiently(&conf.socket, &request, None, deadline)
+    agent_client::with_retries(&conf.socket, &request, None, deadline)
         .map(|_| None)
         .map_err(|failure| failure.about(&whom))
 }
 
-fn status(text: &[u8]) -> Served {
+fn status(text: &[u8]) -> CommandResult {
     config::needs("STATUS", Version::V1_1_0, text)?;
     let conf = config::parse(text)?;
     if conf.always_ready {
@@ -161,11 +166,11 @@ fn status(text: &[u8]) -> Served {
         code::LIMITED => failure.about(&whom),
         _ => Failure { code: code::NOT_AVAILABLE, ..failure.about(&whom) },
     };
-    ask::for_status(&conf.socket, conf.network).map(|()| None).map_err(unready)
+    agent_client::for_status(&conf.socket, conf.network).map(|()| None).map_err(unready)
 }
 
 /// Handles VERSION. Accepts any `cniVersion`, because the runtime uses this command to find a version that both sides support.
-pub(crate) fn version(text: &[u8]) -> Served {
+pub(crate) fn version(text: &[u8]) -> CommandResult {
     let written = if text.trim_ascii().is_empty() { None } else { config::written_version(text)? };
     let version = written.unwrap_or_else(|| Version::NEWEST.as_str().into());
     Ok(Some(json!({"cniVersion": version, "supportedVersions": Version::ALL})))

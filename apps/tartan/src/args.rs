@@ -26,7 +26,7 @@ use crate::input::usage::{Usage, preset};
 pub(crate) use flows::{FlowsArgs, ObservedArgs, PromoteArgs, SuggestArgs, UiArgs, UnusedArgs};
 pub(crate) use migrate::Migrate;
 pub(crate) use policy::{ExplainArgs, Offline, PlanArgs, PolicyVerb, icmp};
-pub(crate) use setup::{Init, Join, NetworkVerb, SetupPlaces};
+pub(crate) use setup::{Init, Join, NetworkVerb, SetupPaths};
 
 /// Default path of the agent's configuration file.
 pub(crate) const CONFIG: &str = "/etc/tartan/tartand.toml";

@@ -41,7 +41,7 @@ use crate::client::agent::Agent;
 use crate::client::fleet::agent;
 use crate::client::target::Shared;
 use crate::input::files;
-use crate::input::manifest::Reading;
+use crate::input::manifest::ReadOptions;
 use crate::input::prompt::Prompt;
 use crate::input::usage::Usage;
 use crate::output::table;
@@ -132,7 +132,7 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
         Verb::Policy { verb } => return policies(&shared, verb),
         Verb::Apply { files, wait, namespace, strict, dry_run, yes } => {
             let agent = agent(&shared)?;
-            let objects = files::read(&files, &Reading { namespace, strict, ..Reading::default() })?;
+            let objects = files::read(&files, &ReadOptions { namespace, strict, ..ReadOptions::default() })?;
             if dry_run {
                 say(format_args!(
                     "note: nothing is written; `tartan plan` shows the same preview, and has more options"

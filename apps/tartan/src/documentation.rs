@@ -6,7 +6,7 @@ use tartan_docs::{blocks, calls, pages};
 
 use crate::args::Cli;
 use crate::client::kubectl::Kubectl;
-use crate::input::manifest::{self, Reading};
+use crate::input::manifest::{self, ReadOptions};
 
 /// Returns the `tartan` and `kubectl tartan` commands in a shell script, each as a list of words.
 fn our_calls(text: &str) -> Vec<Vec<String>> {
@@ -33,7 +33,7 @@ fn assert_parsed(place: &str, words: &[String]) {
 }
 
 #[test]
-fn commands_in_blocks_are_right() {
+fn commands_in_code_blocks_parse() {
     let mut count = 0;
     for block in blocks().iter().filter(|block| ["", "sh"].contains(&block.language.as_str())) {
         for words in our_calls(&block.text) {
@@ -46,7 +46,7 @@ fn commands_in_blocks_are_right() {
 
 /// Commands in running text may omit required arguments, and may have upper-case placeholders.
 #[test]
-fn commands_in_sentences_are_right() {
+fn inline_commands_parse() {
     let is_placeholder =
         |word: &String| word.starts_with(|c: char| c == '[' || c.is_ascii_uppercase()) || word.contains('…');
     let mut count = 0;
@@ -76,7 +76,7 @@ fn commands_in_sentences_are_right() {
 }
 
 #[test]
-fn examples_of_the_help_are_right() {
+fn help_examples_parse() {
     fn check(command: &Command) {
         let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
         for words in our_calls(&help) {
@@ -88,10 +88,14 @@ fn examples_of_the_help_are_right() {
 }
 
 #[test]
-fn objects_are_right() {
+fn documented_objects_parse() {
     let mut count = 0;
     for block in blocks().iter().filter(|block| block.language == "yaml" && block.text.contains("kind:")) {
-        let read = manifest::read(&block.place, &block.text, &Reading { strict: true, ..Reading::default() });
+        let read = manifest::read(
+            &block.place,
+            &block.text,
+            &ReadOptions { strict: true, ..ReadOptions::default() },
+        );
         count += read.unwrap_or_else(|error| panic!("{error}")).objects.len();
     }
     assert!(count > 2, "only {count} objects were found");
@@ -103,7 +107,7 @@ const POLICY: &str =
     "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: a}\nspec:\n  podSelector: {}\n";
 
 #[test]
-fn parts_of_objects_are_right() {
+fn documented_object_fragments_parse() {
     let mut count = 0;
     for block in blocks().iter().filter(|block| block.language == "yaml" && !block.text.contains("kind:")) {
         let head = match block.text.split([':', ' ']).find(|word| !word.is_empty()) {
@@ -114,7 +118,8 @@ fn parts_of_objects_are_right() {
             other => panic!("{}: no test reads a block that begins with {other:?}", block.place),
         };
         let text = format!("{head}{}", block.text);
-        let read = manifest::read(&block.place, &text, &Reading { strict: true, ..Reading::default() });
+        let read =
+            manifest::read(&block.place, &text, &ReadOptions { strict: true, ..ReadOptions::default() });
         count += read.unwrap_or_else(|error| panic!("{error}")).objects.len();
     }
     assert!(count > 2, "only {count} parts were found");

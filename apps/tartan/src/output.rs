@@ -34,12 +34,12 @@ pub(crate) fn json(value: &impl Serialize) -> Result<String> {
 
 /// Writes to standard output. A closed pipe, as with `| head -1`, is not an error.
 pub(crate) fn print(text: &str) -> Result<()> {
-    offer(text)?;
+    try_print(text)?;
     Ok(())
 }
 
 /// Writes to standard output as [`print`] does. Returns false if the reader has closed the pipe.
-pub(crate) fn offer(text: &str) -> Result<bool> {
+pub(crate) fn try_print(text: &str) -> Result<bool> {
     let mut output = io::stdout().lock();
     match output.write_all(text.as_bytes()).and_then(|()| output.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
@@ -50,11 +50,11 @@ pub(crate) fn offer(text: &str) -> Result<bool> {
 /// Writes human-readable text to standard output. Color marks become escape sequences, and other control characters become
 /// spaces.
 pub(crate) fn print_text(text: &str) -> Result<()> {
-    offer_text(text).map(drop)
+    try_print_text(text).map(drop)
 }
 
 /// Writes as [`print_text`] does. Returns false if the reader has closed the pipe.
-pub(crate) fn offer_text(text: &str) -> Result<bool> {
+pub(crate) fn try_print_text(text: &str) -> Result<bool> {
     let mut colored = String::new();
     for part in text.split_inclusive(|mark| escape_sequence(mark).is_some()) {
         match part
@@ -62,15 +62,15 @@ pub(crate) fn offer_text(text: &str) -> Result<bool> {
             .next_back()
             .and_then(|(end, mark)| Some((part.get(..end)?, escape_sequence(mark)?)))
         {
-            Some((words, sequence)) => colored = colored + &harmless(words) + sequence,
-            None => colored += &harmless(part),
+            Some((words, sequence)) => colored = colored + &sanitized(words) + sequence,
+            None => colored += &sanitized(part),
         }
     }
-    offer(&colored)
+    try_print(&colored)
 }
 
 /// Replaces control characters with spaces, so that untrusted names and messages cannot send escape sequences to the terminal.
-fn harmless(text: &str) -> String {
+fn sanitized(text: &str) -> String {
     text.replace(|c: char| c.is_control() && !matches!(c, '\n' | '\t'), " ")
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn say(line: fmt::Arguments<'_>) {
 
 /// Writes to standard error without a newline. Write errors are ignored.
 pub(crate) fn say_part(text: fmt::Arguments<'_>) {
-    let _ = io::stderr().write_all(harmless(&text.to_string()).as_bytes());
+    let _ = io::stderr().write_all(sanitized(&text.to_string()).as_bytes());
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_cannot_steer_the_terminal() {
-        assert_eq!(harmless("a\u{1b}[2J\r\u{9b}b\tc\n"), "a [2J  b\tc\n");
+    fn control_characters_are_replaced() {
+        assert_eq!(sanitized("a\u{1b}[2J\r\u{9b}b\tc\n"), "a [2J  b\tc\n");
     }
 }

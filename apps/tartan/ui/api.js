@@ -37,8 +37,8 @@
  */
 
 /**
- * @typedef {{since: string, until: string, nodes: string[], lost_events: number, warnings: string[], missing: Record<string, string>}} Reach
- * @typedef {{edges: Edge[], flows: Flow[], has_more_flows: boolean, reach: Reach}} Traffic
+ * @typedef {{since: string, until: string, nodes: string[], lost_events: number, warnings: string[], missing: Record<string, string>}} LogCoverage
+ * @typedef {{edges: Edge[], flows: Flow[], has_more_flows: boolean, reach: LogCoverage}} Traffic
  */
 
 /**

@@ -174,7 +174,7 @@ impl Segment {
 
 impl Attributes {
     /// The local preference of routes without a LOCAL_PREF attribute.
-    const USUAL_PREFERENCE: u32 = 100;
+    const DEFAULT_LOCAL_PREF: u32 = 100;
 
     /// Returns the attributes of a locally originated route.
     pub fn own(next_hop: IpAddr) -> Attributes {
@@ -196,11 +196,11 @@ impl Attributes {
 
     /// Returns the route's LOCAL_PREF, or the default if it has none.
     pub fn preference(&self) -> u32 {
-        self.local_pref.unwrap_or(Self::USUAL_PREFERENCE)
+        self.local_pref.unwrap_or(Self::DEFAULT_LOCAL_PREF)
     }
 
     /// Returns true if the route has the GRACEFUL_SHUTDOWN community, but its local preference has not been lowered to 0 yet.
-    pub(crate) fn has_to_yield(&self) -> bool {
+    pub(crate) fn needs_shutdown_preference(&self) -> bool {
         self.preference() > 0 && self.communities.contains(&Community::GRACEFUL_SHUTDOWN)
     }
 

@@ -10,9 +10,9 @@
 //! - The other types represent BGP messages and their fields.
 
 mod attribute;
+mod best_path;
 pub mod bfd;
 mod capability;
-mod choice;
 pub mod filter;
 mod message;
 mod notification;
@@ -33,8 +33,8 @@ mod wire;
 use std::time::Duration;
 
 pub use attribute::{AnyCommunity, Attributes, Community, LargeCommunity, Origin, Segment};
+pub use best_path::Rejection;
 pub use capability::{Capabilities, GracefulRestart};
-pub use choice::Rejection;
 pub use message::{Frame, HEADER, MAX_MESSAGE, Message};
 pub use notification::{Cease, Notification};
 pub use open::Open;

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn it_reads_what_it_writes() {
+    fn open_round_trips() {
         assert_eq!(Open::decode(&open().encode()), Ok(open()));
     }
 
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_cannot_be_are_refused_by_their_code() {
+    fn invalid_values_are_rejected_with_the_right_subcode() {
         let refused = |change: fn(&mut Open)| {
             let mut wrong = open();
             change(&mut wrong);

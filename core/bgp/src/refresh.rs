@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_reads_what_it_writes() {
+    fn route_refresh_round_trips() {
         for kind in [Refresh::Request, Refresh::Begin, Refresh::End] {
             let message = kind.encode(Family::Ipv6);
             assert_eq!(Refresh::decode(&message[HEADER..]), Ok(Some((kind, Family::Ipv6))));
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_of_another_length_ends_the_session() {
+    fn a_begin_marker_with_a_wrong_length_is_an_error() {
         assert_eq!(Refresh::decode(&[0, 1, 0, 1, 9]), Ok(None));
         let refusal = Refresh::decode(&[0, 1, 1, 1, 9]).unwrap_err();
         assert_eq!((refusal.code, refusal.subcode, refusal.data.len()), (7, 1, 24));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tartan_model::Cidr;
 
 use crate::attribute::Attributes;
-use crate::choice::Rejection;
+use crate::best_path::Rejection;
 use crate::speaker::next_hop_of;
 use crate::table::Table;
 
@@ -53,7 +53,7 @@ mod tests {
     use crate::prefix::Nlri;
 
     #[test]
-    fn a_range_stands_for_its_parts() {
+    fn a_range_selects_the_prefixes_inside_it() {
         let (mut table, peer, router_id) = (Table::default(), PeerId(1), Ipv4Addr::new(192, 0, 2, 1));
         let address = router_id.into();
         table.set_peer(peer, PeerFacts { is_internal: false, asn: 65001, role: None, router_id, address });

@@ -25,14 +25,14 @@ use crate::{Asn, Moment};
 pub use events::{ConnectionId, Down, Negotiated, SessionInput, SessionOutput, State};
 
 /// Timeout for receiving the peer's OPEN.
-const OPEN_TIME: Duration = Duration::from_secs(240);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout of a connection attempt.
-const CONNECT_TIME: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum delay between connection attempts. The delay doubles after each failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Time for which no connection is made to or accepted from a peer that exceeded its prefix limit, because it would probably
 /// exceed the limit again.
-const PENALTY: Duration = Duration::from_secs(60);
+const PREFIX_LIMIT_HOLD_DOWN: Duration = Duration::from_secs(60);
 /// Error message for a peer that does not answer a connection attempt.
 pub const NO_ANSWER: &str = "the peer does not respond";
 /// Error message for a peer that closed a connection without a NOTIFICATION.
@@ -91,7 +91,7 @@ pub struct Session {
 struct Connection {
     is_ours: bool,
     /// True if the peer opened this connection while the session was already established.
-    is_anew: bool,
+    opened_while_established: bool,
     /// True if the OPEN sent on this connection advertised graceful restart.
     is_graceful: bool,
     state: State,
@@ -172,7 +172,7 @@ impl Session {
                 self.fail_to_connect(NO_ANSWER, now);
             } else if self.connections.is_empty() {
                 self.is_connecting = true;
-                self.connect_at = Some(now + CONNECT_TIME);
+                self.connect_at = Some(now + CONNECT_TIMEOUT);
                 self.outputs.push(SessionOutput::Connect);
             }
         }
@@ -187,7 +187,7 @@ impl Session {
                 self.outputs.push(SessionOutput::Send(*id, Message::Keepalive.encode(&[])));
             }
         }
-        self.read_on(now);
+        self.resume_delayed_opens(now);
     }
 
     /// Processes a connection event or received bytes.
@@ -213,7 +213,7 @@ impl Session {
             SessionInput::Received(id, bytes) => self.receive(id, bytes, now),
             SessionInput::Closed(id) => self.lose(id, CLOSED, true, now),
         }
-        self.read_on(now);
+        self.resume_delayed_opens(now);
     }
 
     /// Sends bytes on the connection of the established session.
@@ -240,12 +240,12 @@ impl Session {
         }
     }
 
-    /// Ends the session because the peer announced more than `max_prefixes` prefixes, and blocks new connections for `PENALTY`.
+    /// Ends the session because the peer announced more than `max_prefixes` prefixes, and blocks new connections for `PREFIX_LIMIT_HOLD_DOWN`.
     pub fn penalize(&mut self, max_prefixes: usize, now: Moment) {
         self.reset(Cease::MaxPrefixes, now);
         self.last_error = Some(format!("it announces more prefixes than the {max_prefixes} allowed"));
-        self.refused_until = Some(now + PENALTY);
-        self.connect_at = self.connect_at.map(|_| now + PENALTY);
+        self.refused_until = Some(now + PREFIX_LIMIT_HOLD_DOWN);
+        self.connect_at = self.connect_at.map(|_| now + PREFIX_LIMIT_HOLD_DOWN);
     }
 
     /// Ends the session permanently. With a reason, the peer is notified and removes this side's routes. Without one, the peer
@@ -299,7 +299,7 @@ impl Session {
     }
 
     fn open(&mut self, id: ConnectionId, is_ours: bool, now: Moment) {
-        let is_anew = !is_ours && self.state() == State::Established;
+        let opened_while_established = !is_ours && self.state() == State::Established;
         let config = &self.config;
         let restart = (config.restart_time > 0).then(|| GracefulRestart {
             is_restarted: self.is_restarted,
@@ -326,13 +326,13 @@ impl Session {
         };
         let connection = Connection {
             is_ours,
-            is_anew,
+            opened_while_established,
             is_graceful: config.restart_time > 0,
             state: State::OpenSent,
             received: Vec::new(),
             peer: None,
             hold: Duration::ZERO,
-            hold_at: Some(now + OPEN_TIME),
+            hold_at: Some(now + OPEN_TIMEOUT),
             keepalive_at: None,
             yields_until: None,
         };
@@ -369,7 +369,7 @@ impl Session {
     }
 
     /// Retries the OPEN messages whose processing was delayed because of a possible collision.
-    fn read_on(&mut self, now: Moment) {
+    fn resume_delayed_opens(&mut self, now: Moment) {
         let waiting = self.connections.iter().filter(|(_, it)| it.yields_until.is_some()).map(|(id, _)| *id);
         for id in waiting.collect::<Vec<_>>() {
             self.receive(id, &[], now);
@@ -388,7 +388,7 @@ impl Session {
                 let restart = self.agreed(id).filter(|_| !reason.is_hard_reset());
                 let keeps = restart.is_some_and(|restart| restart.notification);
                 self.outputs.push(SessionOutput::Close(id));
-                self.lose(id, &self.reason_of_peer(&reason), keeps, now);
+                self.lose(id, &self.describe_peer_error(&reason), keeps, now);
                 Ok(())
             }
             (Message::Open, State::OpenSent) => self.agree(id, Open::decode(frame.body)?, now),
@@ -434,7 +434,7 @@ impl Session {
         self.outputs.push(SessionOutput::Close(id));
         // Do not keep the peer's routes, although RFC 8538 would after the hold timer expires. A peer that is only restarting
         // closes its connections, so a silent peer is dead or unreachable.
-        self.lose(id, &self.own_reason(reason), false, now);
+        self.lose(id, &self.describe_local_error(reason), false, now);
     }
 
     /// Removes a closed connection. If it was the established one, reports that the session is down. If `keeps` is true, the

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tartan_model::{Cidr, Family};
 
 use crate::attribute::{AnyCommunity, Attributes};
-use crate::choice::Rejection;
+use crate::best_path::Rejection;
 use crate::notification::Cease;
 use crate::path::{Path, PeerFacts, PeerId};
 use crate::prefix::Nlri;
@@ -33,7 +33,7 @@ use refresh::REFRESH_TIME;
 pub use config::{Export, NextHopMode, PeerConfig, SpeakerConfig};
 
 /// How long the side with the higher address waits for the peer to connect before it connects itself.
-const CALL_TIME: Duration = Duration::from_secs(1);
+const CONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// An action that a speaker requests, or an event that it reports. The caller assigns the connection IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,7 +124,7 @@ struct Peer {
     /// The address families for which the peer's End-of-RIB is still awaited.
     awaited: BTreeSet<Family>,
     /// True if End-of-RIB has yet to be sent to the peer. It makes the peer drop the routes that it kept across a restart.
-    lacks_end: bool,
+    is_end_of_rib_pending: bool,
     /// True if this side ended the last session to apply new settings, which means that the peer kept forwarding.
     is_renewed: bool,
     discarded: Discarded,
@@ -254,15 +254,15 @@ impl Speaker {
         now: Moment,
     ) -> Session {
         self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        let begin = now + self.wait_for_call(address);
+        let begin = now + self.connect_delay(address);
         Session::new(self.session_config(config), is_restarted, self.random, begin)
     }
 
     /// Returns how long to wait before connecting to a peer. Both sides may start at the same moment, so the side with the
     /// higher address waits for the other to connect.
-    fn wait_for_call(&self, peer: IpAddr) -> Duration {
+    fn connect_delay(&self, peer: IpAddr) -> Duration {
         let is_second = |own: &IpAddr| own.is_ipv4() == peer.is_ipv4() && *own > peer;
-        if self.config.addresses.iter().any(is_second) { CALL_TIME } else { Duration::ZERO }
+        if self.config.addresses.iter().any(is_second) { CONNECT_DELAY } else { Duration::ZERO }
     }
 
     fn session_config(&self, peer: &PeerConfig) -> SessionConfig {
@@ -329,22 +329,23 @@ impl Speaker {
         }
         // A restarted speaker may not know all routes yet. Delaying End-of-RIB makes the peer keep the old ones (RFC 4724,
         // section 4.1).
-        peer.lacks_end = peer.config.advertise == Export::All && self.is_restarted && !self.is_settled;
+        peer.is_end_of_rib_pending =
+            peer.config.advertise == Export::All && self.is_restarted && !self.is_settled;
         // If the peer has restarted, too, it may be waiting for this speaker's End-of-RIB.
         let has_restarted = negotiated.restart.as_ref().is_some_and(|restart| restart.is_restarted);
-        let is_awaited = negotiated.says_end && !(has_restarted && peer.lacks_end);
+        let is_awaited = negotiated.sends_end_of_rib && !(has_restarted && peer.is_end_of_rib_pending);
         let families = negotiated.families.clone();
         peer.awaited = families.iter().copied().filter(|_| is_awaited).collect();
         (peer.up, peer.discarded) = (Some((negotiated, now)), Discarded::default());
         families.into_iter().for_each(|family| self.announce_all(peer, family));
-        if !peer.lacks_end {
+        if !peer.is_end_of_rib_pending {
             self.announce_end(peer);
         }
     }
 
     /// Forwards a session's `Send` and `Close` outputs after the speaker has acted on the session. Other outputs are dropped,
     /// because the speaker already knows about those events.
-    fn pass_on(&mut self, peer: &mut Peer) {
+    fn forward_session_io(&mut self, peer: &mut Peer) {
         for output in peer.session.take_outputs() {
             match output {
                 SessionOutput::Send(id, bytes) => self.send(id, bytes),
@@ -372,7 +373,7 @@ impl Speaker {
         }
         if let Some(code) = update.malformed {
             let unknown = Arc::new(Attributes::own(Ipv4Addr::UNSPECIFIED.into()));
-            for route in update.spoiled {
+            for route in update.treated_as_withdrawn {
                 self.discard(peer, route, unknown.clone(), Rejection::Malformed(code));
             }
         }
@@ -410,7 +411,7 @@ impl Speaker {
             self.table.remove_peer(peer.id);
             (peer.up, peer.stale_until) = (None, None);
             peer.advertised.clear();
-            self.pass_on(peer);
+            self.forward_session_io(peer);
         }
     }
 

@@ -10,14 +10,14 @@ use indexmap::IndexMap;
 use tartan_model::{Cidr, Family};
 
 use crate::attribute::Attributes;
-use crate::choice::{Candidate, Rejection, choose};
+use crate::best_path::{Candidate, Rejection, choose};
 use crate::filter::{Action, Filter, PeerKind, Route, decide};
 use crate::path::{Path, PeerFacts, PeerId};
 use crate::path_list::PathList;
 use crate::prefix::Nlri;
 
 /// Limits a peer's total number of paths to this multiple of its prefix limit.
-const PATHS: usize = 16;
+const MAX_PATHS_PER_PREFIX: usize = 16;
 
 /// The paths to a prefix that are used.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Peer {
         for operation in operations {
             operation.apply(Arc::make_mut(&mut path.attributes));
         }
-        if path.attributes.has_to_yield() {
+        if path.attributes.needs_shutdown_preference() {
             Arc::make_mut(&mut path.attributes).local_pref = Some(0);
         }
     }
@@ -107,9 +107,9 @@ impl Table {
         self.peers.get(&peer).map_or(0, |from| from.prefixes)
     }
 
-    /// Returns true if a peer announces more than `max_prefixes` prefixes, or more than `PATHS` times that many paths.
+    /// Returns true if a peer announces more than `max_prefixes` prefixes, or more than `MAX_PATHS_PER_PREFIX` times that many paths.
     pub fn exceeds(&self, peer: PeerId, max_prefixes: usize) -> bool {
-        let max_paths = max_prefixes.saturating_mul(PATHS);
+        let max_paths = max_prefixes.saturating_mul(MAX_PATHS_PER_PREFIX);
         let from = self.peers.get(&peer);
         from.is_some_and(|from| from.prefixes > max_prefixes || from.paths > max_paths)
     }
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn each_step_decides_only_what_those_before_leave_open() {
+    fn selection_steps_apply_in_order() {
         let preferred = Attributes { local_pref: Some(200), ..by(&[1, 2, 3]) };
         assert_eq!(chosen(vec![(false, by(&[1])), (false, preferred)]), (2, vec![2]));
         assert_eq!(chosen(vec![(false, by(&[1, 2])), (true, by(&[3]))]), (2, vec![2]));

@@ -51,12 +51,12 @@ pub struct Update {
     /// The type code of a malformed attribute that caused the announced routes to be treated as withdrawn.
     pub malformed: Option<u8>,
     /// The routes that were added to `withdrawn` because of the malformed attribute.
-    pub spoiled: Vec<Nlri>,
+    pub treated_as_withdrawn: Vec<Nlri>,
 }
 
 /// The ways to handle a malformed attribute, from least to most severe.
 #[derive(Debug, PartialEq, Eq)]
-enum Fault {
+enum ErrorAction {
     /// Ignore the attribute.
     Discard,
     /// Treat the message's routes as withdrawn.
@@ -67,7 +67,7 @@ enum Fault {
 
 /// The attributes parsed so far from one message.
 #[derive(Default)]
-struct Found {
+struct ParsedAttributes {
     seen: BTreeSet<u8>,
     origin: Option<Origin>,
     path: Option<Vec<Segment>>,
@@ -121,7 +121,7 @@ impl Update {
         if withdrawn.is_empty() && routes.is_empty() && attributes.is_empty() {
             return Ok(Update { end_of_rib: Some(Family::Ipv4), ..Update::default() });
         }
-        let mut found = Found::default();
+        let mut found = ParsedAttributes::default();
         let mut malformed = found.read_all(attributes, how).map_err(reset)?;
         let unreached = found.unreached.take();
         let is_end = |(_, gone): &&(Family, Vec<Nlri>)| {
@@ -140,9 +140,15 @@ impl Update {
                 return Err(reset(1));
             }
             let reached = reached.into_iter().flat_map(|reached| reached.routes);
-            let spoiled: Vec<Nlri> = routes.into_iter().chain(reached).collect();
-            withdrawn.extend(&spoiled);
-            return Ok(Update { withdrawn, end_of_rib, malformed, spoiled, ..Update::default() });
+            let treated_as_withdrawn: Vec<Nlri> = routes.into_iter().chain(reached).collect();
+            withdrawn.extend(&treated_as_withdrawn);
+            return Ok(Update {
+                withdrawn,
+                end_of_rib,
+                malformed,
+                treated_as_withdrawn,
+                ..Update::default()
+            });
         }
         let mut announced = Vec::new();
         if has_routes {
@@ -160,7 +166,7 @@ impl Update {
     }
 }
 
-impl Found {
+impl ParsedAttributes {
     /// Reads all attributes. Returns the type code of the first one that causes the routes to be treated as withdrawn.
     ///
     /// # Errors
@@ -184,15 +190,21 @@ impl Found {
                 continue;
             }
             match self.read(flags, code, value, how) {
-                Ok(()) | Err(Fault::Discard) => {}
-                Err(Fault::Withdraw) => malformed = malformed.or(Some(code)),
-                Err(Fault::Reset(subcode)) => return Err(subcode),
+                Ok(()) | Err(ErrorAction::Discard) => {}
+                Err(ErrorAction::Withdraw) => malformed = malformed.or(Some(code)),
+                Err(ErrorAction::Reset(subcode)) => return Err(subcode),
             }
         }
         Ok(malformed)
     }
 
-    fn read(&mut self, flags: u8, code: u8, mut value: Reader<'_>, how: &Decoding) -> Result<(), Fault> {
+    fn read(
+        &mut self,
+        flags: u8,
+        code: u8,
+        mut value: Reader<'_>,
+        how: &Decoding,
+    ) -> Result<(), ErrorAction> {
         let wanted = match code {
             code::ORIGIN | code::AS_PATH | code::NEXT_HOP | code::LOCAL_PREF | code::ATOMIC_AGGREGATE => {
                 TRANSITIVE
@@ -212,35 +224,37 @@ impl Found {
         };
         if flags & (OPTIONAL | TRANSITIVE) != wanted {
             return Err(match code {
-                code::MP_REACH | code::MP_UNREACH => Fault::Reset(4),
+                code::MP_REACH | code::MP_UNREACH => ErrorAction::Reset(4),
                 code::ATOMIC_AGGREGATE | code::AGGREGATOR | code::AS4_PATH | code::AS4_AGGREGATOR => {
-                    Fault::Discard
+                    ErrorAction::Discard
                 }
-                _ => Fault::Withdraw,
+                _ => ErrorAction::Withdraw,
             });
         }
         // These three attributes are meaningless between ASes, so ignore them from external peers (RFC 7606, sections 7.5, 7.9
         // and 7.10).
         let is_of_inside = matches!(code, code::LOCAL_PREF | code::ORIGINATOR_ID | code::CLUSTER_LIST);
         if is_of_inside && !how.is_internal {
-            return Err(Fault::Discard);
+            return Err(ErrorAction::Discard);
         }
-        let number =
-            |value: &Reader<'_>| value.0.try_into().map(u32::from_be_bytes).map_err(|_| Fault::Withdraw);
+        let number = |value: &Reader<'_>| {
+            value.0.try_into().map(u32::from_be_bytes).map_err(|_| ErrorAction::Withdraw)
+        };
         match code {
             code::ORIGIN => {
                 self.origin = Some(match value.0 {
                     [0] => Origin::Igp,
                     [1] => Origin::Egp,
                     [2] => Origin::Incomplete,
-                    _ => return Err(Fault::Withdraw),
+                    _ => return Err(ErrorAction::Withdraw),
                 });
             }
             code::AS_PATH => {
                 // Confederation segments never leave their confederation (RFC 5065, section 5).
                 let is_valid =
                     |path: &Vec<Segment>| how.is_internal || !path.iter().any(Segment::is_confederation);
-                self.path = Some(read_path(value, how.four_byte_as).filter(is_valid).ok_or(Fault::Withdraw)?);
+                self.path =
+                    Some(read_path(value, how.four_byte_as).filter(is_valid).ok_or(ErrorAction::Withdraw)?);
             }
             code::NEXT_HOP => self.next_hop = Some(number(&value)?.into()),
             code::MED => self.med = Some(number(&value)?),
@@ -256,7 +270,7 @@ impl Found {
             code::EXTENDED_COMMUNITIES | code::IPV6_COMMUNITIES => {
                 let size = if code == code::IPV6_COMMUNITIES { 20 } else { 8 };
                 if value.is_empty() || !value.0.len().is_multiple_of(size) {
-                    return Err(Fault::Withdraw);
+                    return Err(ErrorAction::Withdraw);
                 }
                 self.unknown.push((code, value.0.to_vec()));
             }
@@ -267,13 +281,13 @@ impl Found {
             code::ONLY_TO_CUSTOMER => self.only_to_customer = Some(number(&value)?),
             // AS4_PATH must be ignored if the peer uses four-byte AS numbers (RFC 6793, section 4.1).
             code::AS4_PATH if !how.four_byte_as => {
-                self.long_path = Some(read_path(value, true).ok_or(Fault::Discard)?);
+                self.long_path = Some(read_path(value, true).ok_or(ErrorAction::Discard)?);
             }
             code::MP_REACH => self.reached = reach(&mut value, how)?,
             code::MP_UNREACH => {
-                let family = (|| Some((value.u16()?, value.u8()?)))().ok_or(Fault::Reset(9))?;
+                let family = (|| Some((value.u16()?, value.u8()?)))().ok_or(ErrorAction::Reset(9))?;
                 if let Some(family) = unicast(family.0, family.1) {
-                    self.unreached = Some((family, how.routes(family, value).ok_or(Fault::Reset(9))?));
+                    self.unreached = Some((family, how.routes(family, value).ok_or(ErrorAction::Reset(9))?));
                 }
             }
             _ => {}
@@ -282,9 +296,9 @@ impl Found {
     }
 
     /// Keeps an unknown attribute for passing on if it is optional and transitive (RFC 4271, section 5).
-    fn keep_unknown(&mut self, flags: u8, code: u8, value: Reader<'_>) -> Result<(), Fault> {
+    fn keep_unknown(&mut self, flags: u8, code: u8, value: Reader<'_>) -> Result<(), ErrorAction> {
         if flags & OPTIONAL == 0 {
-            return Err(Fault::Reset(2));
+            return Err(ErrorAction::Reset(2));
         }
         if flags & TRANSITIVE != 0 {
             self.unknown.push((code, value.0.to_vec()));
@@ -328,31 +342,31 @@ impl Found {
 }
 
 /// Reads one or more groups of `N` four-byte numbers.
-fn numbers<const N: usize>(value: Reader<'_>) -> Result<Vec<[u32; N]>, Fault> {
+fn numbers<const N: usize>(value: Reader<'_>) -> Result<Vec<[u32; N]>, ErrorAction> {
     let (bytes, cut) = value.0.as_chunks::<4>();
     let numbers: Vec<u32> = bytes.iter().copied().map(u32::from_be_bytes).collect();
     let (groups, rest) = numbers.as_chunks::<N>();
     if groups.is_empty() || !rest.is_empty() || !cut.is_empty() {
-        return Err(Fault::Withdraw);
+        return Err(ErrorAction::Withdraw);
     }
     Ok(groups.to_vec())
 }
 
 /// Reads MP_REACH_NLRI (RFC 4760, section 3). Returns `None` for anything but IPv4 and IPv6 unicast.
-fn reach(value: &mut Reader<'_>, how: &Decoding) -> Result<Option<Reached>, Fault> {
+fn reach(value: &mut Reader<'_>, how: &Decoding) -> Result<Option<Reached>, ErrorAction> {
     let head = (|| Some((value.u16()?, value.u8()?, value.part()?, value.u8()?)))();
-    let (afi, safi, next_hop, _) = head.ok_or(Fault::Reset(9))?;
+    let (afi, safi, next_hop, _) = head.ok_or(ErrorAction::Reset(9))?;
     let Some(family) = unicast(afi, safi) else { return Ok(None) };
     let (next_hop, on_link) = match *next_hop.0 {
         [a, b, c, d] if family == Family::Ipv4 => (IpAddr::from([a, b, c, d]), None),
         ref bytes if family == Family::Ipv6 || how.ipv4_by_ipv6 => match bytes.as_chunks::<16>() {
             ([global], []) => (IpAddr::from(*global), None),
             ([global, on_link], []) => (IpAddr::from(*global), Some(Ipv6Addr::from(*on_link))),
-            _ => return Err(Fault::Reset(9)),
+            _ => return Err(ErrorAction::Reset(9)),
         },
-        _ => return Err(Fault::Reset(9)),
+        _ => return Err(ErrorAction::Reset(9)),
     };
-    let routes = how.routes(family, *value).ok_or(Fault::Reset(9))?;
+    let routes = how.routes(family, *value).ok_or(ErrorAction::Reset(9))?;
     Ok(Some(Reached { next_hop, on_link: on_link.filter(|address| !address.is_unspecified()), routes }))
 }
 
@@ -443,7 +457,7 @@ mod tests {
         let route = |prefix: &str, path_id| Nlri { prefix: prefix.parse().unwrap(), path_id };
         // IPv6 routes have no path identifiers in this session.
         let ipv6 = [&[0x80_u8, 14, 23, 0, 2, 1, 16, 0xfd][..], &[0; 15], &[0, 8, 0xfd]].concat();
-        let attributes = [WHOLE.as_slice(), &ipv6].concat();
+        let attributes = [VALID_ATTRIBUTES.as_slice(), &ipv6].concat();
         let paths = [0, 0, 0, 1, 8, 10, 0, 0, 0, 2, 8, 10];
         let length = two_bytes(attributes.len());
         let body = [&[0, 0], length.as_slice(), &attributes, &paths].concat();
@@ -466,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_routes_is_told_by_family() {
+    fn end_of_rib_is_sent_for_each_family() {
         for family in Family::ALL {
             assert_eq!(decode_all(&end_of_rib(family), &INTERNAL)[0].end_of_rib, Some(family));
         }
@@ -477,15 +491,16 @@ mod tests {
     }
 
     /// A valid set of attributes: ORIGIN, AS_PATH and NEXT_HOP.
-    const WHOLE: [u8; 20] = [0x40, 1, 1, 0, 0x40, 2, 6, 2, 1, 0, 0, 0xfd, 0xe9, 0x40, 3, 4, 10, 0, 0, 1];
+    const VALID_ATTRIBUTES: [u8; 20] =
+        [0x40, 1, 1, 0, 0x40, 2, 6, 2, 1, 0, 0, 0xfd, 0xe9, 0x40, 3, 4, 10, 0, 0, 1];
 
     #[test]
-    fn a_malformed_attribute_costs_the_routes_and_not_the_session() {
+    fn a_malformed_attribute_withdraws_routes_but_keeps_the_session() {
         let ten = routes(&cidrs(&["10.0.0.0/8"]));
-        let whole = Update::decode(&body(&WHOLE), &EXTERNAL).unwrap();
+        let whole = Update::decode(&body(&VALID_ATTRIBUTES), &EXTERNAL).unwrap();
         assert_eq!(whole.announced[0].1, ten);
         let changed = |at: usize, to: u8| {
-            let mut bytes = WHOLE;
+            let mut bytes = VALID_ATTRIBUTES;
             bytes[at] = to;
             Update::decode(&body(&bytes), &EXTERNAL)
         };
@@ -498,19 +513,19 @@ mod tests {
         // Extended communities are passed on if their length is valid.
         let other = |code: u8, length: u8| {
             let value = vec![1_u8; length.into()];
-            let attributes = [WHOLE.as_slice(), &[0xc0, code, length], value.as_slice()].concat();
+            let attributes = [VALID_ATTRIBUTES.as_slice(), &[0xc0, code, length], value.as_slice()].concat();
             Update::decode(&body(&attributes), &EXTERNAL).unwrap().malformed
         };
         let codes = [(16, 8), (16, 9), (25, 20), (25, 8)].map(|(code, length)| other(code, length));
         assert_eq!(codes, [None, Some(16), None, Some(25)]);
         // NEXT_HOP is mandatory for these routes.
-        assert_eq!(Update::decode(&body(&WHOLE[..13]), &EXTERNAL).unwrap().malformed, Some(3));
+        assert_eq!(Update::decode(&body(&VALID_ATTRIBUTES[..13]), &EXTERNAL).unwrap().malformed, Some(3));
         // LOCAL_PREF is mandatory for an internal peer.
-        assert_eq!(Update::decode(&body(&WHOLE), &INTERNAL).unwrap().malformed, Some(5));
+        assert_eq!(Update::decode(&body(&VALID_ATTRIBUTES), &INTERNAL).unwrap().malformed, Some(5));
     }
 
     #[test]
-    fn only_what_hides_the_routes_ends_the_session() {
+    fn only_errors_that_hide_routes_end_the_session() {
         let subcode = |body: &[u8]| Update::decode(body, &EXTERNAL).unwrap_err().subcode;
         assert_eq!(subcode(&[0, 9, 0, 0]), 1, "lengths contradict the message");
         assert_eq!(subcode(&[0, 0, 0, 0, 33, 1, 2, 3, 4, 5]), 10, "a prefix longer than an address");
@@ -522,13 +537,13 @@ mod tests {
         assert_eq!(subcode(&origin_without_routes), 1);
         let origin_beside_no_route = [0, 0, 0, 16, 0x40, 1, 1, 9, 0x80, 14, 9, 0, 1, 1, 4, 10, 0, 0, 1, 0];
         assert_eq!(subcode(&origin_beside_no_route), 1);
-        let routes_past_the_end = [WHOLE.as_slice(), &[0x80, 14, 99, 0, 2, 1]].concat();
+        let routes_past_the_end = [VALID_ATTRIBUTES.as_slice(), &[0x80, 14, 99, 0, 2, 1]].concat();
         assert_eq!(subcode(&body(&routes_past_the_end)), 1);
     }
 
     #[test]
-    fn others_attributes_of_the_inside_are_ignored() {
-        let local_pref = [WHOLE.as_slice(), &[0x40, 5, 4, 0, 0, 0, 9]].concat();
+    fn internal_attributes_from_external_peers_are_ignored() {
+        let local_pref = [VALID_ATTRIBUTES.as_slice(), &[0x40, 5, 4, 0, 0, 0, 9]].concat();
         let update = Update::decode(&body(&local_pref), &EXTERNAL).unwrap();
         assert_eq!(update.announced[0].0.local_pref, None);
     }

@@ -278,7 +278,7 @@ fn role(configured: BgpRole) -> Role {
 /// Returns the BFD settings for a peer. If the peer is a node, its kernel keeps forwarding while its agent restarts, so
 /// it counts as down only if its kernel does not answer either. External routers give no such guarantee.
 fn bfd_watch(interval: Duration, is_node: bool) -> Watch {
-    Watch { timing: Timing { interval, multiplier: BFD_MULTIPLIER }, asks_kernel: is_node }
+    Watch { timing: Timing { interval, multiplier: BFD_MULTIPLIER }, probes_kernel: is_node }
 }
 
 /// Returns the interval between BFD packets for a node that has `nodes` other nodes in its cluster.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostPort, IfName, ListName, Mac, Name,
-    NatAddress, NetnsPlace, NetworkName, NoUplink, Node, NodeId, NodeName, ObjectName, Path, PathFault,
+    NatAddress, NetnsLocation, NetworkName, NoUplink, Node, NodeId, NodeName, ObjectName, Path, PathFault,
     PodName, PolicyName, RouterLink, ServiceAccountName, ServiceRole, SleeveEnd, Uplink, WireGuardEnd,
 };
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
@@ -168,7 +168,7 @@ pub enum Update {
     /// Replaces the host ports of an interface. Docker moves them whenever it chooses another network as a container's gateway.
     HostPorts(AttachmentKey, Vec<HostPort>),
     /// Docker has moved an interface into its container. Carries the network namespace and the interface's name there.
-    MovedIntoContainer(AttachmentKey, NetnsPlace, IfName),
+    MovedIntoContainer(AttachmentKey, NetnsLocation, IfName),
     /// The container runtime requests the removal of a pod's interface (CNI DEL).
     Detach(AttachmentKey),
     /// An interface that is being removed is down in the kernel, or was never created. Its addresses can be released.
@@ -259,7 +259,7 @@ pub struct Attach {
     pub ips: Vec<IpAddr>,
     /// The address families for which the pod already has a default route.
     pub default_routes: BTreeSet<Family>,
-    pub netns: NetnsPlace,
+    pub netns: NetnsLocation,
     pub labels: BTreeMap<String, String>,
     /// A newly generated name for the host end of the veth pair.
     pub link: IfName,

@@ -12,7 +12,7 @@ use crate::wire::Message;
 use crate::{Answer, Moment, Output};
 
 /// How long to wait for the members' answers. It is longer than the time that each member waits for its own kernel.
-const PATIENCE: Moment = Moment::from_secs(15);
+const BARRIER_TIMEOUT: Moment = Moment::from_secs(15);
 
 /// The barriers that are in progress.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl Mesh {
         self.env.rumors.hurry(now);
         let members = self.members.living().chain([self.me]).collect();
         let number = self.env.random.number();
-        let (answers, until) = (BTreeMap::new(), now + PATIENCE);
+        let (answers, until) = (BTreeMap::new(), now + BARRIER_TIMEOUT);
         self.barriers.own.insert(number, Barrier { ticket, members, answers, tries: 0, due: now, until });
         self.ask_agent(number);
     }
@@ -92,8 +92,9 @@ impl Mesh {
         };
         let unsettled = barrier.answers.iter().filter(|(_, reasons)| !reasons.is_empty());
         let unsettled = unsettled.map(|(peer, reasons)| format!("{}: {}", name(peer), reasons.join(", ")));
-        let silence =
-            |peer: &Peer| format!("{}: it has not answered within {} s", name(peer), PATIENCE.as_secs());
+        let silence = |peer: &Peer| {
+            format!("{}: it has not answered within {} s", name(peer), BARRIER_TIMEOUT.as_secs())
+        };
         let late: Vec<String> = unsettled.chain(missing.iter().map(silence)).collect();
         let is_absent = |peer: &Peer| !barrier.answers.contains_key(peer) && !missing.contains(peer);
         let absent = self.ring.table.lives().iter().filter(|(peer, _)| is_absent(peer));
@@ -102,9 +103,9 @@ impl Mesh {
     }
 
     /// Handles a barrier request from another node.
-    pub(crate) fn hear_barrier(&mut self, from: Sender, number: u64, objects: u64) {
+    pub(crate) fn handle_barrier_request(&mut self, from: Sender, number: u64, objects: u64) {
         let now = self.env.now.moment;
-        self.barriers.answered.retain(|_, (_, time)| now < *time + PATIENCE);
+        self.barriers.answered.retain(|_, (_, time)| now < *time + BARRIER_TIMEOUT);
         if let Some((reasons, _)) = self.barriers.answered.get(&number) {
             let reasons = reasons.clone();
             self.env.reply(from, Message::Settled { barrier: number, reasons });
@@ -134,7 +135,7 @@ impl Mesh {
     }
 
     /// Handles another member's answer to a barrier.
-    pub(crate) fn hear_settled(&mut self, from: Sender, number: u64, reasons: Vec<String>) {
+    pub(crate) fn handle_barrier_reply(&mut self, from: Sender, number: u64, reasons: Vec<String>) {
         if let Some(barrier) = self.barriers.own.get_mut(&number) {
             barrier.answers.insert(from.peer, reasons);
         }

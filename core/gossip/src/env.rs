@@ -14,12 +14,12 @@ use crate::wire::Message;
 use crate::{Drops, Moment, Now, Output};
 
 /// The shortest and the longest interval before a request is retried.
-const FIRST_PAUSE: Moment = Moment::from_millis(200);
-const LONGEST_PAUSE: Moment = Moment::from_secs(2);
+const MIN_RETRY_INTERVAL: Moment = Moment::from_millis(200);
+const MAX_RETRY_INTERVAL: Moment = Moment::from_secs(2);
 
 /// Returns how long to wait for a reply, given the number of previous attempts (exponential backoff).
 pub(crate) fn pause(tries: u32) -> Moment {
-    (FIRST_PAUSE * 2_u32.pow(tries.min(8))).min(LONGEST_PAUSE)
+    (MIN_RETRY_INTERVAL * 2_u32.pow(tries.min(8))).min(MAX_RETRY_INTERVAL)
 }
 
 /// A seeded random number generator.
@@ -87,7 +87,7 @@ pub(crate) struct Sender {
 #[derive(Debug)]
 pub(crate) enum Step {
     /// Sends a message to the given members. If `is_relayed` is set, it is also sent through other members.
-    Tell {
+    SendToMembers {
         to: Vec<Peer>,
         message: Message,
         is_relayed: bool,
@@ -131,12 +131,12 @@ impl Env {
 
     /// Sends a message directly to the given members.
     pub(crate) fn tell(&mut self, to: Vec<Peer>, message: Message) {
-        self.steps.push(Step::Tell { to, message, is_relayed: false });
+        self.steps.push(Step::SendToMembers { to, message, is_relayed: false });
     }
 
     /// Replies to a sender, through relays if its message was relayed.
     pub(crate) fn reply(&mut self, Sender { peer, is_relayed }: Sender, message: Message) {
-        self.steps.push(Step::Tell { to: vec![peer], message, is_relayed });
+        self.steps.push(Step::SendToMembers { to: vec![peer], message, is_relayed });
     }
 
     /// Sends a message to an address.

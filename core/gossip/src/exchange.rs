@@ -130,10 +130,7 @@ pub enum Output {
         address: IpAddr,
     },
     /// A loan has ended, so this node can use the address again.
-    LoanEnded {
-        network: NetworkName,
-        address: IpAddr,
-    },
+    LoanEnded { network: NetworkName, address: IpAddr },
     /// A node asks for confirmation that this node's kernel has applied all previously reported records.
     BarrierAsked(u64),
     /// The answer to an input.

@@ -7,7 +7,7 @@ use siphasher::sip::SipHasher13;
 /// Number of buckets into which all gossiped items are divided.
 const BUCKETS: usize = 256;
 /// Number of bytes of each bucket's hash that a comparison sends. It is small so that the message fits into one datagram.
-const DIGEST: usize = 3;
+const DIGEST_BYTES: usize = 3;
 
 /// Returns a hash of a string that is stable across releases (SipHash-1-3 with a zero key).
 pub(crate) fn of_text(text: &str) -> u64 {
@@ -75,11 +75,11 @@ impl Hashes {
 
     /// Returns the buckets that differ from another node's digests, or `None` if the digests have the wrong length.
     pub(crate) fn differing(&self, salt: u64, digests: &[u8]) -> Option<BTreeSet<u8>> {
-        if digests.len() != BUCKETS * DIGEST {
+        if digests.len() != BUCKETS * DIGEST_BYTES {
             return None;
         }
         let own = self.digests(salt);
-        let pairs = own.chunks(DIGEST).zip(digests.chunks(DIGEST));
+        let pairs = own.chunks(DIGEST_BYTES).zip(digests.chunks(DIGEST_BYTES));
         let differing = (0..=u8::MAX).zip(pairs).filter(|(_, (own, other))| own != other);
         Some(differing.map(|(bucket, _)| bucket).collect())
     }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_buckets_with_other_things_in_them_differ() {
+    fn only_buckets_with_different_items_differ() {
         let mut one = Hashes::default();
         [(0, 7), (9, 8), (255, 9)].into_iter().for_each(|(bucket, hash)| one.toggle(bucket, hash));
         let mut other = one.clone();

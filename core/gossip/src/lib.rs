@@ -11,8 +11,8 @@
 //!
 //! A node must save its state to disk before it announces that state, so always carry out the outputs of each call in order.
 
+mod anti_entropy;
 mod barrier;
-mod compare;
 mod env;
 mod exchange;
 mod hash;

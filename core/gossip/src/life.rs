@@ -10,7 +10,7 @@ use crate::hash::{mix, of_text};
 
 /// Exclusive upper bound for timestamps and counters. Larger values are rejected, because they would win against all later
 /// updates.
-pub(crate) const LATEST: u64 = 1 << 48;
+pub(crate) const COUNTER_LIMIT: u64 = 1 << 48;
 /// Maximum number of gossip addresses of a node.
 pub(crate) const MAX_ADDRESSES: usize = 8;
 
@@ -110,7 +110,7 @@ impl Life {
 
     /// Returns true if the start time and the number of addresses are within their limits.
     pub(crate) fn is_sound(&self) -> bool {
-        self.run.ms < LATEST && self.addresses.len() <= MAX_ADDRESSES
+        self.run.ms < COUNTER_LIMIT && self.addresses.len() <= MAX_ADDRESSES
     }
 
     /// Returns true if both values appear to come from the same host: they have the same machine ID, and share an address

@@ -23,8 +23,8 @@ use crate::{Moment, NUMBERS, Now};
 /// How long the source address of a member's last message takes precedence over the addresses that the member has published.
 pub(crate) const FRESH: Moment = Moment::from_secs(10);
 /// How long the source address of a member's last message is remembered, and the maximum number of remembered addresses.
-const KNOWN: Moment = Moment::from_secs(3600);
-const MAX_HEARD: usize = 2 * NUMBERS as usize;
+const ADDRESS_LIFETIME: Moment = Moment::from_secs(3600);
+const MAX_SOURCE_ADDRESSES: usize = 2 * NUMBERS as usize;
 
 /// The liveness of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -220,7 +220,7 @@ impl Members {
         }
         self.settle(now);
         self.since.retain(|peer, _| is_member(peer));
-        self.heard.retain(|_, (_, time)| now.moment < *time + KNOWN);
+        self.heard.retain(|_, (_, time)| now.moment < *time + ADDRESS_LIFETIME);
     }
 
     /// Records the source address of a member's message. A TCP connection does not reveal the port that NAT chose for the
@@ -231,7 +231,7 @@ impl Members {
         if !is_datagram && self.heard.get(&peer).is_some_and(is_translated) {
             return;
         }
-        if self.heard.len() < MAX_HEARD || self.heard.contains_key(&peer) {
+        if self.heard.len() < MAX_SOURCE_ADDRESSES || self.heard.contains_key(&peer) {
             self.heard.insert(peer, (address, now));
         }
     }

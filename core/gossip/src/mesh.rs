@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 
 use tartan_model::NodeId;
 
+use crate::anti_entropy::Comparisons;
 use crate::barrier::Barriers;
-use crate::compare::Comparisons;
 use crate::env::{Env, Writes};
 use crate::life::Peer;
 use crate::members::Members;
@@ -17,19 +17,19 @@ use crate::reports::Reports;
 use crate::ring::message::Place;
 use crate::ring::table::Table;
 use crate::ring::{Claim, Ring};
-use crate::rumor::LISTENERS;
-use crate::saved::{Entries, Heard, Saved, Shared, encode};
+use crate::rumor::GOSSIP_FANOUT;
+use crate::saved::{Entries, LastContact, Saved, Shared, encode};
 use crate::wire::{Changes, Message, Parts};
 use crate::{Charter, Drops, Input, Moment, Now, Output, Own, SavedError, Start};
 
 /// Intervals at which an isolated node contacts known members, and at which a node retries configured contacts that match no
 /// known member.
-const CALL: Moment = Moment::from_secs(1);
-const INTRODUCTION: Moment = Moment::from_secs(10);
+const RECONNECT_INTERVAL: Moment = Moment::from_secs(1);
+const CONTACT_RETRY_INTERVAL: Moment = Moment::from_secs(10);
 /// Interval at which expired state is removed, in milliseconds.
-const CLEANING_MS: u64 = 600_000;
+const CLEANUP_INTERVAL_MS: u64 = 600_000;
 /// Number of members that an isolated node asks for the member list at a time.
-const ASKED: usize = 2;
+const RECONNECT_FANOUT: usize = 2;
 /// Maximum number of contacts (addresses through which this node joins the mesh).
 const MAX_CONTACTS: usize = 32;
 
@@ -45,7 +45,7 @@ pub struct Mesh {
     pub(crate) comparisons: Comparisons,
     pub(crate) barriers: Barriers,
     pub(crate) reports: Reports,
-    pub(crate) heard: Heard,
+    pub(crate) heard: LastContact,
     pub(crate) shared: Shared,
     /// True while disk writes fail. The node then sends nothing about address blocks.
     pub(crate) is_disk_failing: bool,
@@ -61,7 +61,7 @@ pub struct Mesh {
     /// When the changes received from other nodes are written to disk.
     pub(crate) save: Option<Moment>,
     /// True if the latest write was not synced to disk, so a power loss could undo it.
-    pub(crate) is_soft: bool,
+    pub(crate) has_unsynced_write: bool,
     pub(crate) outputs: Vec<Output>,
 }
 
@@ -74,7 +74,7 @@ impl Mesh {
     pub fn new(own: Own, start: Start, seed: [u8; 32], now: Now) -> Result<Mesh, SavedError> {
         let mut env = Env::new(seed, now);
         let (mut records, mut entries) = (Records::default(), Entries::new());
-        let (mut contacts, mut heard) = (Vec::new(), Heard { ms: now.wall_ms });
+        let (mut contacts, mut heard) = (Vec::new(), LastContact { ms: now.wall_ms });
         let mut shared = Shared::as_of(now.wall_ms);
         let (charter, ring) = match start {
             Start::Found(charter) => (charter, Ring::found(own.clone(), &mut env)),
@@ -118,10 +118,10 @@ impl Mesh {
             cleaning: next_cleaning(now),
             entries,
             save: None,
-            is_soft: true,
+            has_unsynced_write: true,
             outputs: Vec::new(),
         };
-        mesh.settle_losses();
+        mesh.withdraw_lost_blocks();
         let known = mesh.records.below("").map(|(key, value)| Output::Record(key.into(), Some(value.into())));
         known.collect::<Vec<_>>().into_iter().for_each(|record| mesh.env.report(record));
         mesh.ring.repeat_loans(&mut mesh.env);
@@ -223,7 +223,7 @@ impl Mesh {
     }
 
     /// Returns true if no other node answers this node.
-    pub fn hears_nobody(&self) -> bool {
+    pub fn is_isolated_from_mesh(&self) -> bool {
         self.members.is_alone()
     }
 
@@ -265,14 +265,14 @@ impl Mesh {
     fn advance(&mut self) {
         let now = self.env.now;
         self.ring.advance(&self.contacts, &mut self.env);
-        self.settle_losses();
+        self.withdraw_lost_blocks();
         self.members.set_run(self.ring.run().ms, now);
         self.members.advance(now);
         for arrival in self.members.take_arrivals() {
             self.comparisons.greet(arrival, now.moment);
             self.nat.repeat_survey(now.moment);
         }
-        self.call_others();
+        self.request_member_lists();
         if self.nat.is_keepalive_due(self.ring.is_hidden(), now.moment) {
             self.env.tell(self.anchors(), Message::Push(Changes::default()));
         }
@@ -295,7 +295,7 @@ impl Mesh {
     }
 
     /// Deletes this node's `block/` records if the node has lost its block numbers.
-    fn settle_losses(&mut self) {
+    fn withdraw_lost_blocks(&mut self) {
         if self.ring.take_loss() {
             self.records.withdraw_blocks(self.own.node, &mut self.env);
         }
@@ -303,14 +303,14 @@ impl Mesh {
 
     /// Requests the member list from known nodes while this node is isolated, and from contacts whose address matches no known
     /// node.
-    fn call_others(&mut self) {
+    fn request_member_lists(&mut self) {
         let now = self.env.now.moment;
         let others = self.ring.table.lives().keys().copied().filter(|peer| *peer != self.me);
-        if !self.members.is_alone() || !self.ring.is_on_record() {
+        if !self.members.is_alone() || !self.ring.is_registered() {
             self.call = None;
         } else if self.call.is_none_or(|due| due <= now) {
-            let others = self.env.random.choose(ASKED, others);
-            self.call = (!others.is_empty()).then_some(now + CALL);
+            let others = self.env.random.choose(RECONNECT_FANOUT, others);
+            self.call = (!others.is_empty()).then_some(now + RECONNECT_INTERVAL);
             self.env.tell(others, Message::AskMembers);
         }
         if self.introduction.is_some_and(|due| due <= now) {
@@ -318,8 +318,8 @@ impl Mesh {
             let known: BTreeSet<SocketAddr> = lives.flat_map(|life| life.addresses.iter().copied()).collect();
             let strangers = self.contacts.iter().filter(|contact| !known.contains(*contact));
             let strangers: Vec<SocketAddr> = strangers.copied().collect();
-            self.introduction = (!strangers.is_empty()).then_some(now + INTRODUCTION);
-            if self.ring.is_on_record() {
+            self.introduction = (!strangers.is_empty()).then_some(now + CONTACT_RETRY_INTERVAL);
+            if self.ring.is_registered() {
                 strangers.into_iter().for_each(|contact| self.env.call(contact, Message::AskMembers));
             }
         }
@@ -332,9 +332,9 @@ impl Mesh {
         let listeners = if self.members.is_alone() {
             // The failure detector may not have discovered the other members yet, so choose among all registered nodes.
             let known = self.ring.table.lives().keys().copied();
-            self.env.random.choose(LISTENERS, known.filter(is_other))
+            self.env.random.choose(GOSSIP_FANOUT, known.filter(is_other))
         } else {
-            self.env.random.choose(LISTENERS, self.members.living().filter(is_other))
+            self.env.random.choose(GOSSIP_FANOUT, self.members.living().filter(is_other))
         };
         let changes = Changes {
             facts: self.ring.table.facts_of(&news.peers, &news.numbers),
@@ -368,5 +368,5 @@ impl Mesh {
 /// Returns the time of the next cleanup. It is aligned to the wall clock so that all nodes clean up together. Otherwise their
 /// states would differ for a while, which would trigger repeated comparisons.
 fn next_cleaning(now: Now) -> Moment {
-    now.moment + Moment::from_millis(CLEANING_MS - now.wall_ms % CLEANING_MS)
+    now.moment + Moment::from_millis(CLEANUP_INTERVAL_MS - now.wall_ms % CLEANUP_INTERVAL_MS)
 }

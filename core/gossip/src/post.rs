@@ -13,10 +13,10 @@ use crate::wire::{Changes, Envelope, Message};
 use crate::{MAX_DATAGRAM, Moment, Output, Sighting, nat};
 
 /// Delay before received changes are written to disk, so that several changes share one write.
-const GATHERING: Moment = Moment::from_millis(200);
+const WRITE_DELAY: Moment = Moment::from_millis(200);
 /// Maximum number of extra hops for a forwarded message, and the number of members that it is forwarded through in parallel.
 const HOPS: u8 = 3;
-const WAYS: usize = 2;
+const FORWARD_FANOUT: usize = 2;
 
 impl Mesh {
     /// Handles a decrypted message.
@@ -56,7 +56,7 @@ impl Mesh {
         if from == self.me {
             // One of the configured contacts may be this node itself.
             if let (Message::Ring(RingMessage::Register { life, .. }), Some(address)) = (message, address)
-                && let Some(refusal) = self.ring.refuse_namesake(&life)
+                && let Some(refusal) = self.ring.refuse_duplicate_name(&life)
             {
                 self.env.call(address, Message::Ring(refusal));
             }
@@ -69,7 +69,7 @@ impl Mesh {
         self.env.rumors.source = Some(from);
         match message {
             Message::Swim { state, bytes } => self.hear_swim(from, state, &bytes),
-            Message::AskMembers if self.ring.is_on_record() => {
+            Message::AskMembers if self.ring.is_registered() => {
                 self.env.reply(sender, Message::Members(self.members.list()));
             }
             Message::AskMembers => {}
@@ -80,12 +80,12 @@ impl Mesh {
                 self.comparisons.plan(from, now.moment);
             }
             Message::Push(changes) => self.take_changes(changes),
-            Message::Compare { salt, digests, is_new } => self.hear_compare(sender, salt, &digests, is_new),
+            Message::Compare { salt, digests, is_new } => self.handle_compare(sender, salt, &digests, is_new),
             Message::Contents { buckets, changes, is_all } => {
-                self.hear_contents(from, &buckets, changes, is_all);
+                self.handle_contents(from, &buckets, changes, is_all);
             }
-            Message::Items { buckets, items } => self.hear_items(sender, &buckets, items),
-            Message::Want(items) => self.hear_want(sender, items),
+            Message::Items { buckets, items } => self.handle_items(sender, &buckets, items),
+            Message::Want(items) => self.handle_want(sender, items),
             Message::Ring(message) => {
                 let is_registration = matches!(message, RingMessage::Register { .. });
                 let answers = is_registration && self.members.answers(from);
@@ -101,12 +101,12 @@ impl Mesh {
                     }
                 }
             }
-            Message::Barrier { barrier, objects } => self.hear_barrier(sender, barrier, objects),
+            Message::Barrier { barrier, objects } => self.handle_barrier_request(sender, barrier, objects),
             Message::AskReport(number) => {
                 self.env.reply(sender, Message::Report(number, self.reports.own.clone()))
             }
             Message::Report(number, report) => self.reports.receive(from, number, report),
-            Message::Settled { barrier, reasons } => self.hear_settled(sender, barrier, reasons),
+            Message::Settled { barrier, reasons } => self.handle_barrier_reply(sender, barrier, reasons),
             Message::Seen { to, address, before, padding } if to == self.me => {
                 let sighting = |life: &Life| Sighting {
                     by: life.node,
@@ -132,7 +132,7 @@ impl Mesh {
     }
 
     fn hear_swim(&mut self, from: Peer, state: u64, bytes: &[u8]) {
-        if !self.ring.is_on_record() {
+        if !self.ring.is_registered() {
             return;
         }
         if !self.members.hear(bytes, self.env.now) {
@@ -165,7 +165,7 @@ impl Mesh {
         let mut next = vec![to];
         if hops > 0 && !is_near && self.members.answers(to) {
             let others = self.members.living().filter(|peer| *peer != to);
-            next.extend(self.env.random.choose(WAYS, others));
+            next.extend(self.env.random.choose(FORWARD_FANOUT, others));
         }
         self.env.tell(next, Message::Forward { to, hops: hops.saturating_sub(1), message });
     }
@@ -176,7 +176,7 @@ impl Mesh {
         self.write(writes);
         for step in steps {
             match step {
-                Step::Tell { to, message, is_relayed } => {
+                Step::SendToMembers { to, message, is_relayed } => {
                     let Some(message) = self.sendable(message) else { continue };
                     self.post(&to, message, is_relayed);
                 }
@@ -189,7 +189,7 @@ impl Mesh {
             }
         }
         let (messages, state) = (self.members.take_messages(), self.state());
-        if self.ring.is_on_record() {
+        if self.ring.is_registered() {
             for (peer, bytes) in messages {
                 self.post(&[peer], Message::Swim { state, bytes }, false);
             }
@@ -214,7 +214,7 @@ impl Mesh {
         let now = self.env.now.moment;
         if writes == Writes::Later && self.save.is_none_or(|due| due > now) {
             if self.ring.table.is_unsaved() || self.records.is_unsaved() {
-                self.save.get_or_insert(now + GATHERING);
+                self.save.get_or_insert(now + WRITE_DELAY);
             }
             return;
         }
@@ -224,12 +224,12 @@ impl Mesh {
         self.ring.save(&mut entries);
         self.records.save(&mut entries);
         let is_durable = writes == Writes::Durable;
-        if entries.is_empty() && is_durable && self.is_soft {
+        if entries.is_empty() && is_durable && self.has_unsynced_write {
             // A durable write also syncs all earlier writes, so write a small entry to force the sync.
             entries.push(("heard".into(), Some(encode(&self.heard))));
         }
         if !entries.is_empty() {
-            self.is_soft = !is_durable;
+            self.has_unsynced_write = !is_durable;
             self.outputs.push(Output::Save { entries, is_durable });
         }
     }
@@ -249,7 +249,10 @@ impl Mesh {
             self.send_directly(peer, &packed);
             let mut helpers = Vec::new();
             if is_relayed && self.members.answers(peer) {
-                helpers = self.env.random.choose(WAYS, self.members.living().filter(|other| *other != peer));
+                helpers = self
+                    .env
+                    .random
+                    .choose(FORWARD_FANOUT, self.members.living().filter(|other| *other != peer));
             }
             if !is_forwarded {
                 helpers.extend(self.nat_helper(peer, is_long).filter(|helper| !helpers.contains(helper)));

@@ -12,7 +12,7 @@ use tartan_model::NodeId;
 
 use crate::env::{Env, Writes};
 use crate::hash::{Hashes, mix, of_text};
-use crate::life::{LATEST, node_id};
+use crate::life::{COUNTER_LIMIT, node_id};
 use crate::ring::table::Table;
 use crate::saved::{Entries, encode};
 use crate::{MAX_VALUE, Moment, Output};
@@ -29,10 +29,10 @@ const MAX_DELETIONS: usize = 100_000;
 /// How long tombstones are kept, so that a node that missed a deletion does not restore the record. Node entries need less time
 /// than user objects, because the owning node notices a restored entry.
 const DAY_MS: u64 = 24 * 3600 * 1000;
-const OBJECT_MS: u64 = 7 * DAY_MS;
-const ENTRY_MS: u64 = DAY_MS;
+const OBJECT_TOMBSTONE_MS: u64 = 7 * DAY_MS;
+const ENTRY_TOMBSTONE_MS: u64 = DAY_MS;
 /// How long a write conflict is shown to users, and the maximum number of conflicts that are remembered.
-const NOTICE: Moment = Moment::from_secs(3600);
+const NOTICE_LIFETIME: Moment = Moment::from_secs(3600);
 const MAX_CONFLICTS: usize = 100;
 
 /// A logical timestamp that orders the versions of a record.
@@ -138,7 +138,7 @@ impl Records {
 
     /// Advances the logical clock to a timestamp received from another node.
     pub(crate) fn note_stamp(&mut self, ms: u64) {
-        if ms < LATEST {
+        if ms < COUNTER_LIMIT {
             self.latest_ms = self.latest_ms.max(ms);
         }
     }
@@ -176,7 +176,7 @@ impl Records {
     pub(crate) fn merge(&mut self, record: Record, node: NodeId, table: &Table, env: &mut Env) {
         let Record { key, value, stamp, base, deleted_for_ms } = record;
         let is_storable = is_storable(&key, value.as_deref());
-        if !is_storable || stamp.ms >= LATEST || value.is_some() && !self.has_room_for(&key) {
+        if !is_storable || stamp.ms >= COUNTER_LIMIT || value.is_some() && !self.has_room_for(&key) {
             env.drops.limit += 1;
             return;
         }
@@ -321,7 +321,8 @@ impl Records {
     pub(crate) fn renew_deletions(&mut self, now_ms: u64) {
         for (.., key) in self.deletions.iter().filter(|(is_object, ..)| *is_object) {
             if let Some(version) = self.versions.get_mut(key) {
-                version.deleted_ms = version.deleted_ms.max(now_ms.saturating_sub(OBJECT_MS - DAY_MS));
+                version.deleted_ms =
+                    version.deleted_ms.max(now_ms.saturating_sub(OBJECT_TOMBSTONE_MS - DAY_MS));
             }
         }
     }
@@ -336,8 +337,8 @@ impl Records {
         for key in over {
             self.remove(&key);
         }
-        self.conflicts.retain(|_, conflict| env.now.moment < conflict.noted + NOTICE);
-        self.outdated.retain(|_, noted| env.now.moment < *noted + NOTICE);
+        self.conflicts.retain(|_, conflict| env.now.moment < conflict.noted + NOTICE_LIFETIME);
+        self.outdated.retain(|_, noted| env.now.moment < *noted + NOTICE_LIFETIME);
     }
 
     /// Returns the records with the given keys, including tombstones.
@@ -427,7 +428,7 @@ fn is_entry(key: &str) -> bool {
 
 /// Returns how long the tombstone of a record is kept, in milliseconds.
 fn lifetime(key: &str) -> u64 {
-    if is_entry(key) { ENTRY_MS } else { OBJECT_MS }
+    if is_entry(key) { ENTRY_TOMBSTONE_MS } else { OBJECT_TOMBSTONE_MS }
 }
 
 /// Returns the bucket of a record and the hash of one of its versions.

@@ -10,18 +10,18 @@ use crate::Moment;
 use crate::life::Peer;
 
 /// Number of members to which each change is sent.
-pub(crate) const LISTENERS: usize = 4;
+pub(crate) const GOSSIP_FANOUT: usize = 4;
 /// How long changes are collected before they are sent in one message.
-const GATHERING: Moment = Moment::from_millis(20);
+const BATCH_DELAY: Moment = Moment::from_millis(20);
 /// Delay before a node gossips the results of a recount. All nodes have mostly the same changes then, and the node that ran the
 /// recount sends them too.
-const HOLDING_BACK: Moment = Moment::from_secs(2);
+const RECOUNT_GOSSIP_DELAY: Moment = Moment::from_secs(2);
 
 /// When a change is gossiped to other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Spread {
     Now,
-    /// After a delay, because the members probably receive the change from another node: see [`HOLDING_BACK`].
+    /// After a delay, because the members probably receive the change from another node: see [`RECOUNT_GOSSIP_DELAY`].
     Later,
 }
 
@@ -85,7 +85,7 @@ impl Rumors {
             }
             Spread::Later => {
                 self.later.insert(number);
-                self.later_due.get_or_insert(now + HOLDING_BACK);
+                self.later_due.get_or_insert(now + RECOUNT_GOSSIP_DELAY);
             }
         }
     }
@@ -102,7 +102,7 @@ impl Rumors {
         }
         match self.due {
             None => {
-                self.due = Some(now + GATHERING);
+                self.due = Some(now + BATCH_DELAY);
                 self.news.source = self.source;
             }
             Some(_) if self.news.source != self.source => self.news.source = None,
@@ -144,7 +144,7 @@ mod tests {
     const SECOND: Moment = Moment::from_secs(1);
 
     #[test]
-    fn news_is_told_together_and_not_to_its_only_source() {
+    fn changes_are_batched_and_not_sent_back_to_their_only_source() {
         let [one, other] = ["n1", "n2"].map(|name| Peer::of(&name.parse().unwrap()));
         let mut rumors = Rumors { source: Some(one), ..Rumors::default() };
         rumors.add_key("a", SECOND);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_tell_meanwhile_is_not_told_again() {
+    fn delayed_change_is_dropped_once_another_node_gossips_it() {
         let mut rumors = Rumors::default();
         [7, 8].into_iter().for_each(|number| rumors.add_number(number, Spread::Later, SECOND));
         rumors.drop_number(7);

@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::Charter;
 use crate::records::{SAVED, Version};
-use crate::ring::rights::Rights;
+use crate::ring::ownership::Rights;
 use crate::ring::table::Facts;
 
 /// The format version of all entries.
@@ -22,22 +22,16 @@ pub(crate) type Entries = Vec<(String, Option<Vec<u8>>)>;
 pub enum SavedError {
     /// A later release wrote the entry.
     #[error("this node's mesh state was written by a later release (entry {key}): run that release")]
-    Later {
-        key: String,
-    },
+    Later { key: String },
     /// The entry cannot be decoded.
     #[error(
         "this node's mesh state is damaged (entry {key}): remove it, and the node joins again; its pods keep \
          their addresses"
     )]
-    Damaged {
-        key: String,
-    },
+    Damaged { key: String },
     /// A required entry is missing.
     #[error("this node's mesh state has no entry {key}: remove it, and the node joins again")]
-    Missing {
-        key: &'static str,
-    },
+    Missing { key: &'static str },
 }
 
 /// Encodes a value for the disk, preceded by the format version.
@@ -59,7 +53,7 @@ fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, SavedError>
 
 /// The wall-clock time at which this node last received a message from another node, or ran as the only node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Heard {
+pub(crate) struct LastContact {
     pub(crate) ms: u64,
 }
 
@@ -87,7 +81,7 @@ pub(crate) struct Saved {
     pub(crate) facts: Facts,
     pub(crate) versions: Vec<(String, Version)>,
     pub(crate) contacts: Vec<SocketAddr>,
-    pub(crate) heard: Heard,
+    pub(crate) heard: LastContact,
     pub(crate) shared: Shared,
 }
 
@@ -96,7 +90,7 @@ impl Saved {
     pub(crate) fn read(entries: &[(String, Vec<u8>)]) -> Result<Saved, SavedError> {
         let (mut charter, mut rights, mut shared) = (None, None, None);
         let (mut facts, mut versions) = (Facts::default(), Vec::new());
-        let (mut contacts, mut heard) = (Vec::new(), Heard::default());
+        let (mut contacts, mut heard) = (Vec::new(), LastContact::default());
         for (key, bytes) in entries {
             match key.split_once('/').map_or((key.as_str(), ""), |parts| parts) {
                 ("charter", "") => charter = Some(decode(key, bytes)?),

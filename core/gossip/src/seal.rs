@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_has_the_key_opens_a_message_and_only_unchanged() {
+    fn decryption_needs_the_key_and_an_unmodified_message() {
         let mut sealer_of_one = sealer(&[1]);
         let sealed = sealer_of_one.seal(b"a message");
         assert_eq!(sealed.len(), HEADER.len() + NONCE + TAG + 9);

@@ -10,7 +10,7 @@ use crate::mesh::Mesh;
 use crate::{Charter, Moment, NUMBERS};
 
 /// How long this node waits for other nodes' answers before it warns the user.
-const PATIENCE: Moment = Moment::from_secs(5);
+const WARNING_DELAY: Moment = Moment::from_secs(5);
 /// Maximum number of node names in a warning.
 const MAX_NAMES: usize = 3;
 
@@ -91,7 +91,7 @@ impl Mesh {
     pub fn notes(&self) -> Vec<Note> {
         let mut notes = self.registration_notes();
         let (missing, waited) = self.ring.missing_answers(self.env.now.moment);
-        if !missing.is_empty() && waited >= PATIENCE {
+        if !missing.is_empty() && waited >= WARNING_DELAY {
             let what = "unowned address blocks can be reused once every node has answered";
             let message = format!("{what}: {}", advice(&missing));
             notes.push(Note { code: Code::RecountWaits, message });
@@ -129,7 +129,7 @@ impl Mesh {
             return vec![Note { code: Code::NameInUse, message: refusal.into() }];
         }
         let (missing, waited) = self.ring.missing_witnesses(self.env.now.moment);
-        if self.ring.is_member() || waited < PATIENCE {
+        if self.ring.is_member() || waited < WARNING_DELAY {
             return Vec::new();
         }
         let message = if missing.is_empty() {

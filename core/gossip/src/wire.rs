@@ -15,9 +15,9 @@ use crate::{Moment, Token};
 const MAX_MESSAGE: usize = 60_000;
 /// Maximum number of parts per message, and maximum number of bytes buffered for reassembly.
 const MAX_PARTS: u16 = 128;
-const MAX_WAITING: usize = 16 << 20;
+const MAX_REASSEMBLY_BYTES: usize = 16 << 20;
 /// How long an incomplete message waits for its remaining parts.
-const PATIENCE: Moment = Moment::from_secs(10);
+const REASSEMBLY_TIMEOUT: Moment = Moment::from_secs(10);
 
 /// Updates to the ring's table and to the records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,7 +132,7 @@ impl Parts {
         bytes: Vec<u8>,
         now: Moment,
     ) -> Option<Vec<u8>> {
-        self.0.retain(|_, partial| now < partial.since + PATIENCE);
+        self.0.retain(|_, partial| now < partial.since + REASSEMBLY_TIMEOUT);
         if part >= parts || parts > MAX_PARTS {
             return None;
         }
@@ -141,7 +141,7 @@ impl Parts {
         if partial.parts.len() == usize::from(parts) {
             return self.0.remove(&message).map(|partial| partial.parts.into_values().flatten().collect());
         }
-        while self.0.values().map(Partial::size).sum::<usize>() > MAX_WAITING {
+        while self.0.values().map(Partial::size).sum::<usize>() > MAX_REASSEMBLY_BYTES {
             let oldest = self.0.iter().min_by_key(|(_, partial)| partial.since).map(|(message, _)| *message);
             oldest.and_then(|message| self.0.remove(&message))?;
         }
@@ -178,14 +178,14 @@ mod tests {
     }
 
     #[test]
-    fn parts_do_not_wait_for_ever_nor_fill_the_memory() {
+    fn reassembly_has_a_timeout_and_a_memory_limit() {
         let mut parts = Parts::default();
         let part = || vec![0; MAX_MESSAGE];
         for message in 0..1000 {
             assert_eq!(parts.add((Peer::default(), message), (0, 2), part(), Moment::ZERO), None);
         }
-        assert!(parts.0.len() * MAX_MESSAGE <= MAX_WAITING);
-        assert_eq!(parts.add((Peer::default(), 0), (0, MAX_PARTS + 1), part(), PATIENCE), None);
+        assert!(parts.0.len() * MAX_MESSAGE <= MAX_REASSEMBLY_BYTES);
+        assert_eq!(parts.add((Peer::default(), 0), (0, MAX_PARTS + 1), part(), REASSEMBLY_TIMEOUT), None);
         assert!(parts.0.is_empty());
     }
 }

@@ -11,7 +11,7 @@ use crate::packet::Cookie;
 use crate::random::{self, Source};
 
 /// How long one key is used to create cookies. Its cookies stay valid for one more period.
-const PERIOD: Duration = Duration::from_secs(120);
+const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(120);
 
 /// Creates and verifies cookies.
 pub(crate) struct Cookies {
@@ -57,12 +57,12 @@ impl Cookies {
 
     fn renew(&mut self, random: &mut dyn Source, now: Moment) {
         let age = now.saturating_sub(self.made);
-        if age < PERIOD {
+        if age < KEY_ROTATION_INTERVAL {
             return;
         }
         let new = new_key(random);
         let last = std::mem::replace(&mut self.key, new);
-        self.previous = if age < 2 * PERIOD { last } else { new_key(random) };
+        self.previous = if age < 2 * KEY_ROTATION_INTERVAL { last } else { new_key(random) };
         self.made = now;
     }
 }
@@ -86,19 +86,22 @@ mod tests {
     use crate::random::Generator;
 
     #[test]
-    fn a_cookie_is_for_one_caller_and_message_and_a_few_minutes() {
+    fn cookie_is_bound_to_address_and_message_and_expires() {
         let mut random = Generator::new([0; 32]);
         let mut cookies = Cookies::new(&mut random, Moment::ZERO);
         let [caller, other]: [SocketAddr; 2] =
             ["192.0.2.1:8473", "192.0.2.1:8474"].map(|address| address.parse().unwrap());
-        let cookie = cookies.make(caller, b"hello", &mut random, PERIOD / 2);
+        let cookie = cookies.make(caller, b"hello", &mut random, KEY_ROTATION_INTERVAL / 2);
         let mut is_valid = |from, message, now| cookies.is_valid(&cookie, from, message, &mut random, now);
-        assert!(is_valid(caller, b"hello".as_slice(), PERIOD / 2));
-        assert!(!is_valid(other, b"hello", PERIOD / 2) && !is_valid(caller, b"hullo", PERIOD / 2));
-        assert!(is_valid(caller, b"hello", PERIOD), "the previous key is still accepted");
-        assert!(!is_valid(caller, b"hello", 2 * PERIOD));
-        let cookie = cookies.make(caller, b"hello", &mut random, 2 * PERIOD);
-        let is_valid = cookies.is_valid(&cookie, caller, b"hello", &mut random, 5 * PERIOD);
+        assert!(is_valid(caller, b"hello".as_slice(), KEY_ROTATION_INTERVAL / 2));
+        assert!(
+            !is_valid(other, b"hello", KEY_ROTATION_INTERVAL / 2)
+                && !is_valid(caller, b"hullo", KEY_ROTATION_INTERVAL / 2)
+        );
+        assert!(is_valid(caller, b"hello", KEY_ROTATION_INTERVAL), "the previous key is still accepted");
+        assert!(!is_valid(caller, b"hello", 2 * KEY_ROTATION_INTERVAL));
+        let cookie = cookies.make(caller, b"hello", &mut random, 2 * KEY_ROTATION_INTERVAL);
+        let is_valid = cookies.is_valid(&cookie, caller, b"hello", &mut random, 5 * KEY_ROTATION_INTERVAL);
         assert!(!is_valid, "a cookie expires even if no other cookie was checked meanwhile");
     }
 }

@@ -15,9 +15,9 @@ use crate::random::{self, Source};
 use crate::resend::Resend;
 
 /// How long the peer may stay silent before a failure is reported. Retransmission continues afterwards.
-const SILENCE: Duration = Duration::from_secs(3);
+const NO_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the peer has to confirm the handshake with message 4.
-const CONFIRMATION: Duration = Duration::from_secs(5);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handshake that this node initiated.
 pub(crate) struct Dial {
@@ -86,7 +86,7 @@ impl Dial {
     /// Returns true if this handshake may take precedence over one that the peer starts at the same time. An unanswered
     /// handshake loses precedence after a while, because one direction may be blocked.
     pub(crate) fn has_precedence(&self, now: Moment) -> bool {
-        self.is_proven() || now < self.since + SILENCE
+        self.is_proven() || now < self.since + NO_ANSWER_TIMEOUT
     }
 
     /// Retransmits soon. Called when the peer has just become reachable and may have missed earlier messages.
@@ -147,18 +147,18 @@ impl Dial {
 
     /// Returns true if the peer has been silent for long enough to report a failure.
     pub(crate) fn is_silent(&self, now: Moment) -> bool {
-        now >= self.since + SILENCE
+        now >= self.since + NO_ANSWER_TIMEOUT
     }
 
     /// Returns true if the handshake has timed out. Except in a password test, message 1 is retransmitted indefinitely, so that
     /// the peer is found as soon as it answers.
     pub(crate) fn is_over(&self, now: Moment) -> bool {
-        (self.is_proven() || self.is_trial) && now >= self.since + CONFIRMATION
+        (self.is_proven() || self.is_trial) && now >= self.since + CONFIRMATION_TIMEOUT
     }
 
     /// Returns the time of the next retransmission or timeout.
     pub(crate) fn due(&self, now: Moment) -> Moment {
-        let silences = [SILENCE, CONFIRMATION].map(|silence| self.since + silence);
+        let silences = [NO_ANSWER_TIMEOUT, CONFIRMATION_TIMEOUT].map(|silence| self.since + silence);
         silences.into_iter().filter(|at| *at > now).fold(self.resend.at, Moment::min)
     }
 }

@@ -12,21 +12,21 @@ use crate::config::Config;
 use crate::cookie::Cookies;
 use crate::dial::Dial;
 use crate::failure::Failure;
-use crate::guesses::Guesses;
 use crate::half_open::HalfOpen;
 use crate::keys::Agreement;
 use crate::packet::{self, Packet};
 use crate::password::PasswordKeys;
 use crate::peer::{Peer, PeerConfig, Protection};
 use crate::random::{self, Generator};
+use crate::rate_limit::Guesses;
 use crate::trial::{Trial, TrialReport};
 
 /// Number of handshakes started in one batch, and the pause between batches. Each handshake takes 0.2 ms of CPU, and a starting
 /// node can have a thousand peers.
-const AT_ONCE: usize = 8;
-const BREATH: Duration = Duration::from_millis(10);
+const HANDSHAKES_PER_BATCH: usize = 8;
+const BATCH_PAUSE: Duration = Duration::from_millis(10);
 /// The rekeying interval. A jitter of ±10% keeps peers from rekeying at the same time.
-const HOUR: Duration = Duration::from_secs(3600);
+const REKEY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// An action that the caller of the engine must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -303,8 +303,8 @@ impl Engine {
 
     /// Returns when a session that starts now must be rekeyed.
     pub(crate) fn renewal(&mut self, now: Moment) -> Moment {
-        let spread = random::number(&mut self.random) % (HOUR / 5).as_secs();
-        now + HOUR * 9 / 10 + Duration::from_secs(spread)
+        let spread = random::number(&mut self.random) % (REKEY_INTERVAL / 5).as_secs();
+        now + REKEY_INTERVAL * 9 / 10 + Duration::from_secs(spread)
     }
 
     fn advance_all(&mut self, now: Moment) {
@@ -344,8 +344,8 @@ impl Engine {
         }
         let mut begun = 0;
         for (id, peer) in &mut self.peers {
-            if begun >= AT_ONCE {
-                self.next_calls = now + BREATH;
+            if begun >= HANDSHAKES_PER_BATCH {
+                self.next_calls = now + BATCH_PAUSE;
                 return;
             }
             let (config, random, to) = (&self.config, &mut self.random, peer.address());

@@ -306,7 +306,7 @@ mod tests {
 
     /// The expected values come from Python's `cryptography`, `spake2` and `noiseprotocol` packages.
     #[test]
-    fn every_step_gives_the_bytes_of_other_implementations() {
+    fn every_step_matches_other_implementations() {
         let (cluster, password) = (cluster(), password("correct horse battery staple"));
         assert_eq!(hex(password.bytes()), "648666e2f492d97cfc9457120d000dcb523ee5bddc15c7d6fa0c1ced63cb9e36");
         let [caller, answerer] = [0x11, 0x22].map(|byte| Identity::new([byte; 32]));
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_those_of_hkdf() {
+    fn derived_keys_match_hkdf_test_vectors() {
         let bytes: Vec<u8> = (0..64).collect();
         let (secret, salt) = bytes.split_at(32);
         let derived = |purpose: &str| hex(&key(salt, secret, purpose).unwrap());
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn another_password_or_cluster_is_noticed_at_message_3() {
+    fn wrong_password_or_cluster_fails_at_message_3() {
         let (cluster, other) = (cluster(), "other".parse().unwrap());
         let ours = cluster.clone();
         let (right, wrong) = (password("correct"), password("wrong"));
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_channel_takes_each_message_once() {
+    fn channel_rejects_replayed_and_old_messages() {
         let (cluster, password, identity) = (cluster(), password("x"), Identity::new([7; 32]));
         let with = Credentials { identity: &identity, cluster: &cluster, password: &password };
         let (mut caller, message) = Caller::new(&with, &mut { OF_CALLER }).unwrap();

@@ -10,13 +10,13 @@ use crate::exchange::Answerer;
 use crate::password::PasswordKey;
 
 /// Maximum number of half-open handshakes.
-const MOST: usize = 256;
+const MAX_HALF_OPEN: usize = 256;
 /// Maximum number of handshakes from one IP address that wait for message 3. Several nodes may share an address behind NAT.
-const MOST_OF_ONE: usize = 16;
+const MAX_PER_ADDRESS: usize = 16;
 /// Thresholds from which known peers must also return a cookie: the total number of handshakes, and the number from one address
 /// that wait for message 3. An attacker can spoof a peer's address, but cannot receive the cookie.
-const BUSY: usize = 32;
-const BUSY_OF_ONE: usize = 4;
+const COOKIE_THRESHOLD: usize = 32;
+const COOKIE_THRESHOLD_PER_ADDRESS: usize = 4;
 /// How long a half-open handshake is kept.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(5);
 
@@ -75,7 +75,7 @@ impl HalfOpen {
 
     /// Returns true if so many handshakes are in progress that even a known peer must return a cookie first.
     pub(crate) fn is_busy(&self, from: IpAddr) -> bool {
-        self.0.len() >= BUSY || self.of(from) >= BUSY_OF_ONE
+        self.0.len() >= COOKIE_THRESHOLD || self.of(from) >= COOKIE_THRESHOLD_PER_ADDRESS
     }
 
     /// Counts the handshakes from an address that wait for message 3. Finished handshakes do not count, because a peer that
@@ -98,10 +98,10 @@ impl HalfOpen {
     /// Returns true if another handshake from this address fits. If the table is full, a known peer evicts the oldest handshake
     /// from an unknown address.
     pub(crate) fn make_room(&mut self, from: IpAddr, is_peer: bool) -> bool {
-        if self.of(from) >= MOST_OF_ONE {
+        if self.of(from) >= MAX_PER_ADDRESS {
             return false;
         }
-        if self.0.len() < MOST {
+        if self.0.len() < MAX_HALF_OPEN {
             return true;
         }
         let strangers = self.0.iter().filter(|(_, entry)| !entry.is_peer);
@@ -132,18 +132,18 @@ mod tests {
     }
 
     #[test]
-    fn strangers_do_not_keep_peers_out() {
+    fn unknown_addresses_cannot_lock_out_peers() {
         let mut table = HalfOpen::default();
-        assert_eq!((0..10_000).filter(|host| fill(&mut table, *host, false)).count(), MOST);
+        assert_eq!((0..10_000).filter(|host| fill(&mut table, *host, false)).count(), MAX_HALF_OPEN);
         assert!(fill(&mut table, 20_000, true));
-        assert_eq!(table.0.len(), MOST);
+        assert_eq!(table.0.len(), MAX_HALF_OPEN);
         assert!(table.0.keys().all(|(_, id)| *id != 0), "the oldest handshake was evicted");
         table.expire(Moment::from_millis(20_000) + LIFETIME);
         assert_eq!(table.0.len(), 0);
     }
 
     #[test]
-    fn one_address_has_few_that_wait() {
+    fn pending_handshakes_are_limited_per_address() {
         let cluster: ClusterId = "example".parse().unwrap();
         let identity = Identity::new([7; 32]);
         let file = PasswordFile::parse(b"password").unwrap();
@@ -161,18 +161,18 @@ mod tests {
         let from: SocketAddr = "192.0.2.1:8473".parse().unwrap();
         let entry = |state| Entry { since: Moment::ZERO, is_peer: true, call: Vec::new(), state };
         // Finished handshakes do not count toward the limit per address.
-        let ended = BUSY as u64 - 1 - MOST_OF_ONE as u64;
+        let ended = COOKIE_THRESHOLD as u64 - 1 - MAX_PER_ADDRESS as u64;
         for id in 0..ended {
             assert!(table.make_room(from.ip(), true) && !table.is_busy(from.ip()));
             table.insert((from, id), entry(State::Done(Vec::new())));
         }
         let mut count = 0;
         while table.make_room(from.ip(), true) {
-            assert_eq!(table.is_busy(from.ip()), count >= BUSY_OF_ONE);
+            assert_eq!(table.is_busy(from.ip()), count >= COOKIE_THRESHOLD_PER_ADDRESS);
             table.insert((from, ended + count as u64), entry(answered()));
             count += 1;
         }
-        assert_eq!(count, MOST_OF_ONE);
+        assert_eq!(count, MAX_PER_ADDRESS);
         assert!(!table.is_busy(IpAddr::from([192, 0, 2, 2])));
     }
 }

@@ -36,7 +36,8 @@ impl Engine {
         }
         // If the id is already in use, the message is late, duplicated, or arrived by a second route. A second answer would not
         // match the initiator's proof, which would then count as a wrong password.
-        if self.ids.contains_key(&id) || self.half_open.has_id(id) || self.calls_first(from, call, now) {
+        if self.ids.contains_key(&id) || self.half_open.has_id(id) || self.own_handshake_wins(from, call, now)
+        {
             return;
         }
         let needs_cookie = !is_peer || self.half_open.is_busy(ip);
@@ -79,7 +80,7 @@ impl Engine {
 
     /// Returns true if this node's own handshake to the same peer takes precedence over the incoming one. The node with the
     /// smaller id continues.
-    fn calls_first(&mut self, from: SocketAddr, call: &Call<'_>, now: Moment) -> bool {
+    fn own_handshake_wins(&mut self, from: SocketAddr, call: &Call<'_>, now: Moment) -> bool {
         let greater = self.peers.range_mut(self.config.node..).map(|(_, peer)| peer);
         let callers = greater.filter(|peer| !call.is_trial && peer.address() == Some(from));
         let mut dials = callers.filter_map(|peer| peer.dial.as_mut());
@@ -101,14 +102,14 @@ impl Engine {
         };
         let datagram = match entry.state {
             State::Answered { answerer, password, is_trial, .. } => {
-                match self.judge(key, *answerer, password, message, entry.since, now) {
+                match self.authenticate_initiator(key, *answerer, password, message, entry.since, now) {
                     Ok(Some(confirmation)) => confirmation,
                     Ok(None) => return true,
                     Err(refusal) => {
                         // Do not question the session after a password test. The peer still has the keys, and its kernel uses
                         // them even if its agent stops and cannot answer.
                         if refusal == Refusal::Password && !is_trial {
-                            self.doubt(from.ip(), now);
+                            self.verify_peer_has_keys(from.ip(), now);
                         }
                         Packet::Refusal(refusal).encode(id)
                     }
@@ -123,14 +124,14 @@ impl Engine {
 
     /// Asks the peers at an address whether they still have their keys, after a handshake from that address used a wrong
     /// password.
-    fn doubt(&mut self, from: IpAddr, now: Moment) {
+    fn verify_peer_has_keys(&mut self, from: IpAddr, now: Moment) {
         let is_from = |peer: &&mut Peer| peer.address().is_some_and(|address| address.ip() == from);
-        self.peers.values_mut().filter(is_from).for_each(|peer| peer.doubt(now));
+        self.peers.values_mut().filter(is_from).for_each(|peer| peer.verify_peer_has_keys(now));
     }
 
     /// Authenticates the initiator by its message 3. For a password test, returns message 4 as a datagram. Otherwise message 4
     /// is sent later, once the data path has the keys.
-    fn judge(
+    fn authenticate_initiator(
         &mut self,
         (from, id): Key,
         answerer: Answerer,

@@ -15,7 +15,7 @@ use crate::peer::Peer;
 use crate::session::Session;
 
 /// How long this node waits for the peer's handshake to finish if both sides started one.
-const TURN: Duration = Duration::from_secs(1);
+const COLLISION_BACKOFF: Duration = Duration::from_secs(1);
 
 impl Engine {
     /// Handles message 2. Returns false if it belongs to no known handshake.
@@ -89,7 +89,7 @@ impl Engine {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         let is_password = matches!(refusal, Refusal::Line | Refusal::Password);
         match Failure::of(refusal) {
-            None => peer.hold(TURN, now),
+            None => peer.hold(COLLISION_BACKOFF, now),
             Some(_) if is_password && is_trial => {
                 peer.trial.iter_mut().for_each(|trial| trial.finish(false));
             }

@@ -16,7 +16,7 @@ pub const FIRST_BYTE: u8 = 0xff;
 const VERSION: u8 = 1;
 const HEADER: usize = 11;
 /// Maximum accepted datagram length. It leaves room for a later release to extend the payload of message 3.
-const LONGEST: usize = 1200;
+const MAX_DATAGRAM_LEN: usize = 1200;
 /// The flag in message 1's `line` byte that marks a password test.
 const TRIAL: u8 = 0x80;
 
@@ -133,7 +133,7 @@ impl Packet<'_> {
 pub(crate) fn decode(datagram: &[u8]) -> Option<(u64, Packet<'_>)> {
     let ([FIRST_BYTE, VERSION, kind], rest) = datagram.split_first_chunk()? else { return None };
     let (id, body) = rest.split_first_chunk()?;
-    if datagram.len() > LONGEST {
+    if datagram.len() > MAX_DATAGRAM_LEN {
         return None;
     }
     let packet = match kind {
@@ -191,7 +191,7 @@ mod tests {
 
     /// Longer replies would allow amplification attacks with a spoofed source address.
     #[test]
-    fn answers_to_strangers_are_shorter_than_their_questions() {
+    fn replies_to_unverified_addresses_are_shorter_than_the_request() {
         let call = Call { is_trial: false, line: 1, cookie: &[0; 32], cluster: b"x", noise: &[0; MESSAGE_1] };
         let question = Packet::Call(call).encode(1).len();
         for answer in [Packet::Cookie(&[0; 32]), Packet::Refusal(Refusal::Line)] {

@@ -11,9 +11,10 @@ use zeroize::{Zeroize, Zeroizing};
 /// Maximum password length in bytes.
 const LONGEST: usize = 1024;
 /// The third line of the file during a rotation. It marks the second line as the previous password.
-const REPLACED: &str = "# The second line is the previous password: `tartan encryption rotate` removes it.";
+const PREVIOUS_PASSWORD_MARKER: &str =
+    "# The second line is the previous password: `tartan encryption rotate` removes it.";
 /// Number of characters in a generated password (5 random bits each), and number of characters between hyphens.
-const GENERATED: usize = 28;
+const GENERATED_LEN: usize = 28;
 const GROUP: usize = 7;
 
 /// A password. It is zeroed on drop and never printed.
@@ -22,11 +23,11 @@ pub struct Password(Zeroizing<String>);
 
 impl Password {
     /// Number of random bytes that [`Password::generate`] needs.
-    pub const RANDOM_BYTES: usize = GENERATED;
+    pub const RANDOM_BYTES: usize = GENERATED_LEN;
 
     /// Generates a password with 140 bits of entropy from random bytes.
     pub fn generate(random: &[u8; Self::RANDOM_BYTES]) -> Password {
-        let mut text = Zeroizing::new(String::with_capacity(GENERATED + GENERATED / GROUP));
+        let mut text = Zeroizing::new(String::with_capacity(GENERATED_LEN + GENERATED_LEN / GROUP));
         for (place, byte) in random.iter().enumerate() {
             if place > 0 && place % GROUP == 0 {
                 text.push('-');
@@ -107,7 +108,7 @@ impl PasswordFile {
         let mut rest = lines.filter(|line| !line.is_empty());
         let replaced = match (rest.next(), rest.next()) {
             (None, _) => false,
-            (Some(REPLACED), None) => second.is_some(),
+            (Some(PREVIOUS_PASSWORD_MARKER), None) => second.is_some(),
             _ => return Err(PasswordFileError::Lines),
         };
         Ok(PasswordFile { first, second, replaced })
@@ -121,7 +122,7 @@ impl PasswordFile {
             text.push('\n');
         }
         if self.replaced {
-            text.push_str(REPLACED);
+            text.push_str(PREVIOUS_PASSWORD_MARKER);
             text.push('\n');
         }
         text

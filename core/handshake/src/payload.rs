@@ -214,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_read_as_a_report_is_written_the_same(bytes in proptest::collection::vec(0u8..4, 0..20)) {
+        fn decoded_report_round_trips(bytes in proptest::collection::vec(0u8..4, 0..20)) {
             if let Some(report) = Report::decode(&bytes) {
                 prop_assert_eq!(Report::decode(&report.encode()), Some(report));
             }

@@ -22,17 +22,17 @@ use crate::trial::Trial;
 /// How long old keys are kept for packets that are still in flight.
 const LINGER: Duration = Duration::from_secs(10);
 /// How long keys from a removed password stay in use while new keys are negotiated.
-const SUCCESSION: Duration = Duration::from_secs(5);
+const REMOVED_PASSWORD_GRACE: Duration = Duration::from_secs(5);
 /// How long to wait for packets in flight after a switch between encrypted and unencrypted traffic.
-const PAUSE: Duration = Duration::from_secs(1);
+const DRAIN_TIME: Duration = Duration::from_secs(1);
 /// Maximum time for which a closed session's keys are kept while the peer has not acknowledged the close.
-const FAREWELL: Duration = Duration::from_secs(60);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a peer has to start using new keys. After that the peer may have crashed, so another handshake is allowed.
-const PATIENCE: Duration = Duration::from_secs(30);
+const KEY_SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long this node waits for a handshake that the peer started to finish, before it starts its own.
-const TURN: Duration = Duration::from_secs(5);
+const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum backoff between failed handshakes.
-const LONGEST_WAIT: Duration = Duration::from_secs(300);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
 /// The cluster's information about a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -172,19 +172,19 @@ impl Peer {
     /// password guess.
     pub(crate) fn fail(&mut self, failure: Failure, now: Moment) {
         if failure == Failure::WrongPassword {
-            self.doubt(now);
+            self.verify_peer_has_keys(now);
         }
         self.failure = Some(failure);
         let wait = Duration::from_secs(1) * 2u32.saturating_pow(self.failures);
         self.failures = self.failures.saturating_add(1).min(16);
-        self.hold(wait.min(LONGEST_WAIT), now);
+        self.hold(wait.min(MAX_BACKOFF), now);
     }
 
     /// Asks the peer whether it still has the session keys, after a handshake failed with a wrong password. A peer without a
     /// common password has discarded the keys and cannot decrypt. Anyone can forge such a failure, but only the real peer can
     /// answer within the session.
-    pub(crate) fn doubt(&mut self, now: Moment) {
-        self.main.iter_mut().filter(|main| main.is_open()).for_each(|main| main.doubt(now));
+    pub(crate) fn verify_peer_has_keys(&mut self, now: Moment) {
+        self.main.iter_mut().filter(|main| main.is_open()).for_each(|main| main.verify_peer_has_keys(now));
     }
 
     /// Cancels the outgoing handshake, and starts no new one for `wait`.
@@ -219,11 +219,11 @@ impl Peer {
         let line = |session: &Session| passwords.line_of(&session.password);
         self.other.take_if(|next| next.is_pending() && line(next).is_none());
         if let Some(main) = &mut self.main {
-            let end = main.ends.unwrap_or(now + SUCCESSION);
+            let end = main.ends.unwrap_or(now + REMOVED_PASSWORD_GRACE);
             main.ends = line(main).is_none().then_some(end);
         }
         if let Some(old) = self.other.as_mut().filter(|old| line(old).is_none()) {
-            old.ends.get_or_insert(now + SUCCESSION);
+            old.ends.get_or_insert(now + REMOVED_PASSWORD_GRACE);
         }
         if self.main.as_ref().and_then(line) != Some(1) {
             self.renew(now);
@@ -321,9 +321,9 @@ impl Peer {
     /// Returns when to start dropping unencrypted packets: after the last ones have arrived, and the peer knows that encryption
     /// is required.
     fn refuses_at(&self) -> Option<Moment> {
-        let main = self.main.as_ref().filter(|main| main.is_open() && main.is_wish_known())?;
+        let main = self.main.as_ref().filter(|main| main.is_open() && main.is_setting_acknowledged())?;
         let sealed_since = main.sealed_since.filter(|_| self.config.encryption == Encryption::Required)?;
-        Some(sealed_since + PAUSE)
+        Some(sealed_since + DRAIN_TIME)
     }
 
     /// Returns how packets to the peer are currently sent.
@@ -378,10 +378,10 @@ impl Peer {
                     Some(other) => other.ends,
                     None => main.has_heard().then_some(Moment::ZERO),
                 };
-                self.renew_at.max(over.unwrap_or(newest + PATIENCE))
+                self.renew_at.max(over.unwrap_or(newest + KEY_SWITCH_TIMEOUT))
             }
             _ if self.config.encryption == Encryption::Off => return None,
-            _ => pending.map_or(Moment::ZERO, |next| next.since + TURN),
+            _ => pending.map_or(Moment::ZERO, |next| next.since + PEER_HANDSHAKE_TIMEOUT),
         };
         Some(wanted.max(self.next_call))
     }
@@ -402,5 +402,5 @@ impl Peer {
 /// with its keys.
 fn forgotten_at(session: &Session) -> Option<Moment> {
     let closed = session.closed.filter(|_| session.peer.closes)?;
-    Some(closed + if session.is_state_known() { PAUSE } else { FAREWELL })
+    Some(closed + if session.is_state_known() { DRAIN_TIME } else { CLOSE_TIMEOUT })
 }

@@ -14,7 +14,7 @@ use crate::payload::{Report, Sends, SideState};
 use crate::resend::Resend;
 
 /// How long a peer has to prove that it still has the keys.
-const PROOF: Duration = Duration::from_secs(10);
+const KEY_PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One session with a peer.
 pub(crate) struct Session {
@@ -39,14 +39,14 @@ pub(crate) struct Session {
     /// When this node started asking the peer whether it still has the keys.
     doubted: Option<Moment>,
     channel: Channel,
-    told: Told,
+    sent_report: SentReport,
     /// The number of the peer's last report, or 0 if none has arrived.
     heard: u32,
     owes_answer: bool,
 }
 
 /// The state that this node last reported to the peer, and the progress of its acknowledgment.
-struct Told {
+struct SentReport {
     state: Option<SideState>,
     /// The number of the last report sent.
     number: u32,
@@ -66,8 +66,13 @@ impl Session {
         encryption: Encryption,
         now: Moment,
     ) -> Session {
-        let told =
-            Told { state: None, number: 0, encryption_since: 0, acknowledged: 0, resend: Resend::new(now) };
+        let sent_report = SentReport {
+            state: None,
+            number: 0,
+            encryption_since: 0,
+            acknowledged: 0,
+            resend: Resend::new(now),
+        };
         Session {
             id,
             address,
@@ -81,7 +86,7 @@ impl Session {
             closed: None,
             doubted: None,
             channel,
-            told,
+            sent_report,
             heard: 0,
             owes_answer: false,
         }
@@ -114,21 +119,22 @@ impl Session {
     }
 
     /// Returns true if the peer has acknowledged this node's current encryption setting.
-    pub(crate) fn is_wish_known(&self) -> bool {
-        self.told.encryption_since > 0 && self.told.acknowledged >= self.told.encryption_since
+    pub(crate) fn is_setting_acknowledged(&self) -> bool {
+        self.sent_report.encryption_since > 0
+            && self.sent_report.acknowledged >= self.sent_report.encryption_since
     }
 
     /// Returns true if the peer has acknowledged this node's latest report.
     pub(crate) fn is_state_known(&self) -> bool {
-        self.told.acknowledged >= self.told.number
+        self.sent_report.acknowledged >= self.sent_report.number
     }
 
     /// Asks the peer whether it still has the keys.
-    pub(crate) fn doubt(&mut self, now: Moment) {
+    pub(crate) fn verify_peer_has_keys(&mut self, now: Moment) {
         if self.doubted.is_none() {
             self.doubted = Some(now);
-            self.told.number += 1;
-            self.told.resend = Resend::new(now);
+            self.sent_report.number += 1;
+            self.sent_report.resend = Resend::new(now);
         }
     }
 
@@ -139,7 +145,7 @@ impl Session {
 
     /// Returns the deadline after which the peer is assumed to have lost the keys, unless a report arrives first.
     pub(crate) fn lost_at(&self) -> Option<Moment> {
-        self.doubted.map(|since| since + PROOF)
+        self.doubted.map(|since| since + KEY_PROOF_TIMEOUT)
     }
 
     /// Handles an encrypted report. Returns true if the report was valid.
@@ -151,7 +157,7 @@ impl Session {
         self.peer = report.state;
         self.sealed_since = (self.peer.sends == Sends::Sealed).then(|| self.sealed_since.unwrap_or(now));
         self.heard = report.number;
-        self.told.acknowledged = self.told.acknowledged.max(report.acknowledges);
+        self.sent_report.acknowledged = self.sent_report.acknowledged.max(report.acknowledges);
         self.owes_answer |= report.wants_answer;
         true
     }
@@ -159,28 +165,28 @@ impl Session {
     /// Returns a report datagram if the peer has not acknowledged `state` and a transmission is due, or if the peer is waiting
     /// for an acknowledgment.
     pub(crate) fn report(&mut self, state: SideState, now: Moment) -> Option<Vec<u8>> {
-        let told = &mut self.told;
-        if told.state != Some(state) {
-            told.number += 1;
-            if told.state.is_none_or(|before| before.encryption != state.encryption) {
-                told.encryption_since = told.number;
+        let sent_report = &mut self.sent_report;
+        if sent_report.state != Some(state) {
+            sent_report.number += 1;
+            if sent_report.state.is_none_or(|before| before.encryption != state.encryption) {
+                sent_report.encryption_since = sent_report.number;
             }
-            told.state = Some(state);
-            told.resend = Resend::new(now);
+            sent_report.state = Some(state);
+            sent_report.resend = Resend::new(now);
         }
-        let wants_answer = told.acknowledged < told.number;
-        let is_due = wants_answer && told.resend.is_due(now);
+        let wants_answer = sent_report.acknowledged < sent_report.number;
+        let is_due = wants_answer && sent_report.resend.is_due(now);
         if !is_due && !self.owes_answer {
             return None;
         }
         self.owes_answer = false;
-        let report = Report { number: told.number, acknowledges: self.heard, wants_answer, state };
+        let report = Report { number: sent_report.number, acknowledges: self.heard, wants_answer, state };
         let (counter, sealed) = self.channel.seal(&report.encode()).ok()?;
         Some(Packet::Report(counter, &sealed).encode(self.id))
     }
 
     /// Returns when the unacknowledged report must be retransmitted.
     pub(crate) fn due(&self) -> Option<Moment> {
-        (!self.is_state_known()).then_some(self.told.resend.at)
+        (!self.is_state_known()).then_some(self.sent_report.resend.at)
     }
 }

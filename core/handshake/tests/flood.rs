@@ -63,7 +63,7 @@ fn resident() -> u64 {
 }
 
 #[test]
-fn ten_thousand_half_open_handshakes_take_no_memory_and_keep_no_peer_out() {
+fn handshake_flood_uses_bounded_memory_and_does_not_block_peers() {
     let mut now = Duration::from_secs(1);
     let passwords = PasswordFile::parse(b"password").unwrap();
     let passwords = PasswordKeys::derive(&passwords, &"example".parse().unwrap()).unwrap();

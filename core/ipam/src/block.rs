@@ -25,16 +25,10 @@ pub enum IpamError {
     #[error(
         "{address} is reserved in {block}: the first two addresses and the last one are never given to pods"
     )]
-    Reserved {
-        address: IpAddr,
-        block: Cidr,
-    },
+    Reserved { address: IpAddr, block: Cidr },
     /// The address is outside the block.
     #[error("{address} is not in block {block}")]
-    Outside {
-        address: IpAddr,
-        block: Cidr,
-    },
+    Outside { address: IpAddr, block: Cidr },
 }
 
 /// The result of releasing an address.

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_numbers_do_not_overflow() {
+    fn minimum_and_maximum_positions_do_not_overflow() {
         let mut ranges = Ranges::from_to(0, u128::MAX);
         assert!(ranges.remove(u128::MAX) && ranges.remove(0));
         assert_eq!(ranges.count(0, u128::MAX), u128::MAX - 1);

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn off_is_also_a_boolean() {
+    fn boolean_false_parses_as_off() {
         for (written, is) in [
             (json!("off"), Some(Encryption::Off)),
             (json!(false), Some(Encryption::Off)),

@@ -41,7 +41,7 @@ pub use name::{
 };
 pub use names::Names;
 pub use node::{
-    Attachment, AttachmentKey, Endpoint, NatAddress, NetnsPlace, Node, NotServed, Path, PathFault,
+    Attachment, AttachmentKey, Endpoint, NatAddress, NetnsLocation, Node, NotServed, Path, PathFault,
     PathProperties,
 };
 pub use order::Order;
@@ -51,7 +51,7 @@ pub use pool::{
 pub use port_block::PortBlock;
 pub use protocol::{InvalidProtocol, ProtocolNumber};
 pub use service_role::{SERVICE_LABEL, SERVICE_PORTS_LABEL, ServiceDeclaration, ServiceRole, ServiceState};
-pub use sleeve::{Cipher, NoPublicKey, PublicKey, SleeveEnd};
+pub use sleeve::{Cipher, InvalidPublicKey, PublicKey, SleeveEnd};
 pub use uplink::{ChoiceError, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice};
 pub use verdict::{Direction, Stage, StageVerdict, Verdict};
 pub use wireguard::WireGuardEnd;

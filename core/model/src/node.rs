@@ -273,7 +273,7 @@ impl fmt::Display for AttachmentKey {
 /// The path of a network namespace as given by the runtime, with the device and inode numbers that show whether the path still
 /// refers to the same namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NetnsPlace {
+pub struct NetnsLocation {
     /// The path of the namespace file.
     pub path: String,
     /// The device number of the namespace file (stat(2)).
@@ -282,10 +282,10 @@ pub struct NetnsPlace {
     pub inode: u64,
 }
 
-impl NetnsPlace {
+impl NetnsLocation {
     /// Returns a placeholder for a namespace that the runtime will create later.
-    pub fn unmade(path: String) -> NetnsPlace {
-        NetnsPlace { path, device: 0, inode: 0 }
+    pub fn unmade(path: String) -> NetnsLocation {
+        NetnsLocation { path, device: 0, inode: 0 }
     }
 
     /// Returns true if the namespace did not exist yet at the last check. Inode number 0 marks this case, because no file has
@@ -323,7 +323,7 @@ pub struct Endpoint {
     /// The interface name of the host's end of the link.
     pub link: IfName,
     /// The location of the pod's network namespace when the interface was added.
-    pub netns: NetnsPlace,
+    pub netns: NetnsLocation,
     /// The labels that policy selectors match.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,

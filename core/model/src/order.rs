@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_in_the_order_of_their_numbers() {
+    fn orders_compare_like_their_numbers() {
         let numbers = [f64::MIN, -1000.0, -0.5, 0.0, f64::MIN_POSITIVE, 1.0, 1000.5, f64::MAX, f64::INFINITY];
         let places = numbers.map(Order::from);
         assert!(places.is_sorted_by(|a, b| a < b), "{places:?}");

@@ -66,10 +66,7 @@ pub enum PoolError {
     },
     /// `firstBlock` comes after `lastBlock`.
     #[error("firstBlock {first} is after lastBlock {last}; swap them")]
-    Backwards {
-        first: Cidr,
-        last: Cidr,
-    },
+    Backwards { first: Cidr, last: Cidr },
     /// A block has two reservations.
     #[error("block {block} is reserved twice, for {one} and {other}; remove one")]
     ReservedTwice {
@@ -151,7 +148,7 @@ impl Pool {
         }
         Pool::with_blocks_up_to(
             cidr,
-            block_size.unwrap_or_else(|| usual_size(&cidr)),
+            block_size.unwrap_or_else(|| default_block_size(&cidr)),
             cidr.family().bits() - 2,
         )
     }
@@ -273,7 +270,7 @@ impl Pool {
 
     /// Returns the prefix length of a block.
     pub fn block_size(&self) -> u8 {
-        self.block_size.unwrap_or_else(|| usual_size(&self.cidr))
+        self.block_size.unwrap_or_else(|| default_block_size(&self.cidr))
     }
 
     pub fn family(&self) -> Family {
@@ -330,7 +327,7 @@ impl Pool {
 }
 
 /// Returns the default prefix length of the blocks of a range.
-fn usual_size(cidr: &Cidr) -> u8 {
+fn default_block_size(cidr: &Cidr) -> u8 {
     let usual = match cidr.family() {
         Family::Ipv4 => 24,
         Family::Ipv6 => 64,

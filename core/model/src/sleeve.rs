@@ -42,7 +42,7 @@ pub struct PublicKey([u8; 32]);
 /// The error for text that is not a valid public key.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0:?} is not a public key: expected 64 hexadecimal digits")]
-pub struct NoPublicKey(String);
+pub struct InvalidPublicKey(String);
 
 impl PublicKey {
     pub const fn from_bytes(bytes: [u8; 32]) -> PublicKey {
@@ -55,9 +55,9 @@ impl PublicKey {
 }
 
 impl FromStr for PublicKey {
-    type Err = NoPublicKey;
-    fn from_str(text: &str) -> Result<PublicKey, NoPublicKey> {
-        let refused = || NoPublicKey(shorten(text));
+    type Err = InvalidPublicKey;
+    fn from_str(text: &str) -> Result<PublicKey, InvalidPublicKey> {
+        let refused = || InvalidPublicKey(shorten(text));
         let is_hex = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let half = |text: Option<&str>| text.and_then(|text| u128::from_str_radix(text, 16).ok());
         let (high, low) = (half(text.get(..32)), half(text.get(32..)));
@@ -70,8 +70,8 @@ impl FromStr for PublicKey {
 }
 
 impl TryFrom<String> for PublicKey {
-    type Error = NoPublicKey;
-    fn try_from(text: String) -> Result<PublicKey, NoPublicKey> {
+    type Error = InvalidPublicKey;
+    fn try_from(text: String) -> Result<PublicKey, InvalidPublicKey> {
         text.parse()
     }
 }

@@ -135,17 +135,17 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress_to_node: Option<EgressToNode>,
     /// `off`, `preferred` or `required`: whether packets between nodes are encrypted (docs/guides/encryption.md). The
-    /// strictest value of all networks applies. Default: `off`. A new `weave` network records `required`; one that has
-    /// no value recorded is `preferred`.
+    /// strictest value of all networks applies. Default: `off`. A new `weave` network gets `required`; a `weave` network
+    /// that was stored without this key uses `preferred`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     /// `nodeKeys` or `password`: how nodes prove their identity for encryption (docs/guides/encryption.md). It applies to all
-    /// networks, and `password` takes precedence. Default: a new network in Kubernetes or etcd records `nodeKeys`, or
-    /// `password` if one is configured; without any value it is `password`.
+    /// networks, and `password` takes precedence. Default: a new network in Kubernetes or etcd gets `nodeKeys`, or
+    /// `password` if one is configured; a network that was stored without this key uses `password`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authentication: Option<Authentication>,
     /// Whether encrypted traffic tries WireGuard before the sleeve, although `paths` does not list it. Needs node keys.
-    /// Default: a new network with node keys records `true`; one that has no value recorded is `false`.
+    /// Default: a new network with node keys gets `true`; a network that was stored without this key uses `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wireguard_fallback: Option<bool>,
     /// Whether policies can match HTTP requests and certificates, which pod proxies check with the agent
@@ -153,31 +153,31 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_mesh: Option<bool>,
     /// `auto` or `off`: whether nodes forward established flows through a cache in BPF (docs/guides/fast-path.md).
-    /// Default: a new network records `auto`; one that has no value recorded is `off`.
+    /// Default: a new network gets `auto`; a network that was stored without this key uses `off`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPath>,
     /// Whether nodes record their pods' connections for `tartan flows` and `tartan ui` (docs/guides/flow-log.md).
-    /// Default: a new network records `true`; one that has no value recorded is `false`.
+    /// Default: a new network gets `true`; a network that was stored without this key uses `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flow_log: Option<bool>,
     /// `uplink` or `block`: whether a node connects to pods on the path `direct` from its uplink address, or from its
-    /// address in the pod network (docs/guides/bgp.md#source-address-of-nodes). Default: a new `calico` network records
-    /// `uplink`; one that has no value recorded is `block`.
+    /// address in the pod network (docs/guides/bgp.md#source-address-of-nodes). Default: a new `calico` network gets
+    /// `uplink`; a network that was stored without this key uses `block`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_source_address: Option<NodeSourceAddress>,
     /// Whether Tartan implements Services, in place of kube-proxy (docs/guides/services.md). Default: a new network
-    /// outside Kubernetes records `true`; one that has no value recorded is `false`.
+    /// outside Kubernetes gets `true`; a network that was stored without this key uses `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub services: Option<bool>,
     /// The ranges from which Services get their addresses outside Kubernetes. Default: 10.243.0.0/16, unless a pool
     /// overlaps it, and fd74:6172:7461:5e::/112.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_ranges: Option<Vec<Cidr>>,
-    /// The DNS servers whose answers count for rules by name, by the addresses that pods ask.
+    /// The DNS servers whose answers are trusted for policy rules with DNS names. List the addresses that pods query.
     /// Default: in Kubernetes, the Service `kube-dns` and 169.254.20.10; elsewhere, Tartan's and the host's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trusted_resolvers: Option<Vec<IpAddr>>,
-    /// How long a rule by name still allows an address after the TTL of its DNS answer has passed. Default: 600.
+    /// How long a policy rule with a DNS name still allows an address after the TTL of its DNS answer has passed. Default: 600.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lookup_grace_seconds: Option<u32>,
 }
@@ -360,7 +360,7 @@ pub struct Network {
     pub services: bool,
     /// The configured ranges for the addresses of Services.
     pub service_ranges: Vec<Cidr>,
-    /// The configured DNS servers whose answers count for rules by name. Empty for the default.
+    /// The configured DNS servers whose answers are trusted for policy rules with DNS names. Empty for the default.
     pub trusted_resolvers: Vec<IpAddr>,
     /// How long a rule by name allows an address after its TTL.
     pub lookup_grace_seconds: u32,

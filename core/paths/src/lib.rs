@@ -150,7 +150,7 @@ pub fn tunnel_ends(own: &Node, peer: &Node) -> Result<Underlay, Reason> {
     for family in Family::ALL {
         let ends = own.address(family).zip(own.outer_address(family)).zip(peer.outer_address(family));
         let Some(((local, seen), remote)) = ends else { continue };
-        if let Some(remote) = peer.address(family).filter(|_| are_on_one_side(own, peer, family)) {
+        if let Some(remote) = peer.address(family).filter(|_| are_on_same_side_of_nat(own, peer, family)) {
             return Ok(Underlay { family, local, remote });
         }
         // Nodes behind a carrier's NAT may share both addresses, and still reach each other through a relay.
@@ -169,11 +169,11 @@ pub fn tunnel_ends(own: &Node, peer: &Node) -> Result<Underlay, Reason> {
 /// Returns true if NAT translates the packets of a family between two nodes.
 pub fn is_translated(own: &Node, peer: &Node, family: Family) -> bool {
     let has_nat = [own, peer].iter().any(|node| node.translated_address(family).is_some());
-    has_nat && !are_on_one_side(own, peer, family)
+    has_nat && !are_on_same_side_of_nat(own, peer, family)
 }
 
 /// Returns true if two nodes reach each other at their own addresses, because no NAT router is between them.
-fn are_on_one_side(own: &Node, peer: &Node, family: Family) -> bool {
+fn are_on_same_side_of_nat(own: &Node, peer: &Node, family: Family) -> bool {
     let Some((here, there)) = own.interface_address(family).zip(peer.interface_address(family)) else {
         return false;
     };
@@ -260,7 +260,7 @@ fn check_link(own: &Node, peer: &Node, here: InterfaceAddress, there: InterfaceA
         return Some(Reason::SameAddress { peer: peer_name, address: there.address() });
     }
     match public {
-        _ if are_on_one_side(own, peer, family) => {}
+        _ if are_on_same_side_of_nat(own, peer, family) => {}
         [_, Some(address)] => return Some(Reason::Nat { behind: peer_name, address }),
         [Some(address), None] => return Some(Reason::Nat { behind: own.name.clone(), address }),
         [None, None] => {}

@@ -23,10 +23,7 @@ pub enum Reason {
         "{peer} advertises this node's own address {address}; give each node a unique address, or choose another \
          interface with the setting `interface`"
     )]
-    SameAddress {
-        peer: NodeName,
-        address: IpAddr,
-    },
+    SameAddress { peer: NodeName, address: IpAddr },
     /// Two other nodes have the same public address, and NAT can forward the tunnel's port to only one of them.
     #[error(
         "{peer} and {other} both have the public address {address}; give each node a unique public address"
@@ -131,9 +128,7 @@ pub enum Reason {
     },
     /// Traffic to the peer must be encrypted, and this path does not support encryption.
     #[error("this path is unencrypted, and traffic to {peer} must be encrypted")]
-    NotEncrypted {
-        peer: NodeName,
-    },
+    NotEncrypted { peer: NodeName },
     /// The two nodes have no encryption keys for each other.
     #[error("no encryption keys for {peer}: {cause}")]
     NoKeys {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::search::MtuSearch;
-use crate::{Flight, Flights, Moment, PATIENCE, Probe, ProbeKind, ProbeTarget, Reply};
+use crate::{Flight, Flights, Moment, PROBE_TIMEOUT, Probe, ProbeKind, ProbeTarget, Reply};
 
 /// The number of probes of one size that must be lost to conclude that the size does not pass.
 const TRIES: u32 = 3;
@@ -15,7 +15,7 @@ const MAX_SAMPLES: usize = 20;
 /// The total number of small probes for all paths. With many paths, each path gets fewer samples.
 const SAMPLE_BUDGET: usize = 1000;
 /// Maximum number of paths that are probed in one tick.
-const AT_ONCE: usize = 16;
+const MAX_PATHS_PER_TICK: usize = 16;
 /// The interval between ticks while there is something to send.
 const TICK: Duration = Duration::from_millis(10);
 
@@ -79,17 +79,17 @@ impl<T> ConnectivityCheck<T> {
         if !self.ready.is_empty() {
             return now + TICK;
         }
-        self.flights.by_nonce.values().map(|flight| flight.sent + PATIENCE).min().unwrap_or(now)
+        self.flights.by_nonce.values().map(|flight| flight.sent + PROBE_TIMEOUT).min().unwrap_or(now)
     }
 
     /// Returns the probes to send now. `chance` generates nonces.
     pub fn tick(&mut self, now: Moment, chance: &mut dyn FnMut() -> u64) -> Vec<Probe> {
-        let late = self.flights.by_nonce.extract_if(.., |_, flight| flight.sent + PATIENCE <= now);
+        let late = self.flights.by_nonce.extract_if(.., |_, flight| flight.sent + PROBE_TIMEOUT <= now);
         for (_, flight) in late.collect::<Vec<_>>() {
             self.record(&flight, None);
         }
         let mut probes = Vec::new();
-        for _ in 0..self.ready.len().min(AT_ONCE) {
+        for _ in 0..self.ready.len().min(MAX_PATHS_PER_TICK) {
             let Some(place) = self.ready.pop_front() else { break };
             let Some(path) = self.paths.get_mut(place) else { continue };
             for kind in path.next_probes(self.samples) {

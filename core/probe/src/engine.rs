@@ -1,8 +1,8 @@
 //! The probe scheduler, which decides which peers to probe and when.
 //!
-//! Each second, a round probes up to [`BUSY`] peers with traffic, [`DIRECT`] peers whose traffic cannot be observed, [`DOWN`]
-//! peers that do not answer, and [`OTHERS`] of the remaining peers. Each group is served round-robin. Suspect peers, whose
-//! health may be about to change, are probed more often, but at most [`QUESTIONS`] of them at a time. The cost is therefore
+//! Each second, a round probes up to [`MAX_BUSY_PER_ROUND`] peers with traffic, [`MAX_DIRECT_PER_ROUND`] peers whose traffic cannot be observed, [`MAX_DOWN_PER_ROUND`]
+//! peers that do not answer, and [`MAX_OTHERS_PER_ROUND`] of the remaining peers. Each group is served round-robin. Suspect peers, whose
+//! health may be about to change, are probed more often, but at most [`MAX_SUSPECTS`] of them at a time. The cost is therefore
 //! bounded, regardless of the number of peers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,52 +13,52 @@ use std::time::Duration;
 use tartan_model::{Family, Path, PathFault};
 
 use crate::paths::PeerPaths;
-use crate::target::Track;
+use crate::target::TargetState;
 use crate::traffic::Meter;
 use crate::{
-    Echo, Flight, Flights, Health, Moment, PATIENCE, PathChange, Peer, Probe, ProbeKind, ProbeTarget, Reply,
-    Sent, TargetReport,
+    Echo, Flight, Flights, Health, Moment, PROBE_TIMEOUT, PathChange, Peer, Probe, ProbeKind, ProbeTarget,
+    Reply, Sent, TargetReport,
 };
 
 /// The interval between rounds of probes.
-const ROUND: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between probes of a suspect peer, whose health may be about to change.
-const OFTEN: Duration = Duration::from_millis(200);
+const SUSPECT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of peers with traffic that are probed per round.
-const BUSY: usize = 16;
+const MAX_BUSY_PER_ROUND: usize = 16;
 /// Maximum number of peers reached without VXLAN that are probed per round. No counter shows which of them have traffic, so the
 /// limit is the same as for peers with traffic.
 ///
 /// A probe, its reply and the peer's own probe cost 25 to 50 us, so these probes use 0.05 to 0.1% of a core. The budget of an
 /// idle agent is 0.2%.
-const DIRECT: usize = 16;
+const MAX_DIRECT_PER_ROUND: usize = 16;
 /// Maximum number of unresponsive peers that are probed per round.
-const DOWN: usize = 8;
+const MAX_DOWN_PER_ROUND: usize = 8;
 /// Maximum number of other peers (idle or new) that are probed per round.
-const OTHERS: usize = 3;
+const MAX_OTHERS_PER_ROUND: usize = 3;
 /// Maximum number of suspect peers that are probed at the short interval at the same time. Further suspect peers have to wait.
-const QUESTIONS: usize = 32;
+const MAX_SUSPECTS: usize = 32;
 /// Packet loss is measured only while there are fewer suspect peers than this, so that dead peers are still detected quickly.
-const WATCHED: usize = 16;
+const MAX_SUSPECTS_FOR_LOSS: usize = 16;
 /// The most store and mesh traffic that an idle node sends on its uplink in a second.
 const IDLE_UPLINK: Sent = Sent { packets: 10, bytes: 2500 };
 /// Maximum number of peers that are tracked as having traffic.
-const KNOWN_BUSY: usize = 256;
+const MAX_BUSY_PEERS: usize = 256;
 /// How long a peer counts as busy after its traffic was last seen.
 const BUSY_FOR: Duration = Duration::from_secs(20);
 /// The most traffic that the kernel itself sends through idle tunnels in a second.
 const IDLE_TUNNELS: Sent = Sent { packets: 4, bytes: 600 };
 /// If a path was last used within this time after a probe, the use is attributed to the probe and not to real traffic.
-const TRACE: Duration = Duration::from_millis(100);
+const PROBE_USE_WINDOW: Duration = Duration::from_millis(100);
 /// How long after sending a probe a late reply is still accepted.
-const LATE: Duration = Duration::from_secs(3);
+const LATE_REPLY_LIMIT: Duration = Duration::from_secs(3);
 /// A node counts as isolated if no peer has answered for this long.
-const ALONE: Duration = Duration::from_millis(2200);
+const ISOLATION_TIMEOUT: Duration = Duration::from_millis(2200);
 /// The delay before a new peer is first probed. A peer that has not learned of this node yet would deny the probes, and count
 /// them as denied.
-const ACQUAINTANCE: Duration = Duration::from_millis(250);
-/// Maximum number of peers that are scanned per round to find the [`OTHERS`] idle peers to probe.
-const SEARCH: usize = 64;
+const FIRST_PROBE_DELAY: Duration = Duration::from_millis(250);
+/// Maximum number of peers that are scanned per round to find the [`MAX_OTHERS_PER_ROUND`] idle peers to probe.
+const MAX_SCANNED_PEERS: usize = 64;
 
 /// A change in the health of a probe target.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub struct Counters {
 }
 
 #[derive(Debug, Default)]
-struct Turns {
+struct RoundRobinCursors {
     busy: Option<Peer>,
     direct: Option<Peer>,
     down: Option<Peer>,
@@ -88,18 +88,18 @@ struct Turns {
 }
 
 #[derive(Debug)]
-struct Ways {
-    tracks: Box<[Track]>,
+struct PeerState {
+    tracks: Box<[TargetState]>,
     paths: PeerPaths,
     /// The earliest time at which the peer may be probed.
-    ask_from: Moment,
+    first_probe_at: Moment,
     /// The last time that a probe was sent to the peer or received from it.
     touched: Moment,
 }
 
-impl Ways {
-    fn is_in_question(&self) -> bool {
-        self.paths.is_unreported || self.tracks.iter().any(Track::is_in_question)
+impl PeerState {
+    fn is_suspect(&self) -> bool {
+        self.paths.is_unreported || self.tracks.iter().any(TargetState::is_suspect)
     }
 
     /// Returns the worst health among the peer's targets that are in use.
@@ -113,14 +113,14 @@ impl Ways {
     }
 
     fn is_direct(&self) -> bool {
-        self.tracks.iter().any(|track| track.lane.path != Path::Vxlan)
+        self.tracks.iter().any(|track| track.probe_target.path != Path::Vxlan)
     }
 }
 
 /// The probe scheduler. Tracks the peers, the health of the paths to them, and the probes in flight.
 #[derive(Debug, Default)]
 pub struct Engine {
-    peers: BTreeMap<Peer, Ways>,
+    peers: BTreeMap<Peer, PeerState>,
     remotes: BTreeMap<IpAddr, Peer>,
     /// The probes in flight, each with its peer, and the path and remote address of its target.
     flights: Flights<(Peer, Path, IpAddr)>,
@@ -135,7 +135,7 @@ pub struct Engine {
     /// The peers that have a new target that has not been probed yet.
     fresh: BTreeMap<Peer, ()>,
     /// The last peer that was probed in each group, for round-robin scheduling.
-    turns: Turns,
+    turns: RoundRobinCursors,
     round_at: Moment,
     /// The peers with a recovering path, each with the time at which that path will be used again.
     returns: BTreeMap<Peer, Moment>,
@@ -148,7 +148,7 @@ pub struct Engine {
     /// The peers whose underlay drops VXLAN packets without a UDP checksum.
     needs_checksum: BTreeMap<Peer, ()>,
     tunnels: Meter,
-    look_at: Moment,
+    traffic_check_at: Moment,
     /// The time of the last reply from any peer.
     answered: Option<Moment>,
     /// Until this time, all probes are full-sized.
@@ -174,19 +174,21 @@ impl Engine {
 
     /// Sets the probe targets of a peer. An empty list removes the peer. Targets that already existed keep their state.
     pub fn set(&mut self, peer: Peer, lanes: Vec<ProbeTarget>, now: Moment) {
-        let (mut old, paths, ask_from, touched) = match self.peers.remove(&peer) {
-            Some(Ways { tracks, paths, ask_from, touched }) => (tracks.into_vec(), paths, ask_from, touched),
+        let (mut old, paths, first_probe_at, touched) = match self.peers.remove(&peer) {
+            Some(PeerState { tracks, paths, first_probe_at, touched }) => {
+                (tracks.into_vec(), paths, first_probe_at, touched)
+            }
             // An agent that has just started has no targets yet. Keep the restored faults until it does.
             None if lanes.is_empty() => return,
             None => {
                 let paths = self.remembered.remove(&peer).unwrap_or_default();
-                (Vec::new(), paths, now + ACQUAINTANCE, Moment::ZERO)
+                (Vec::new(), paths, now + FIRST_PROBE_DELAY, Moment::ZERO)
             }
         };
-        for Track { lane, .. } in &old {
+        for TargetState { probe_target, .. } in &old {
             // The address belongs to a block, which may have moved to another peer in the meantime.
-            if self.remotes.get(&lane.remote) == Some(&peer) {
-                self.remotes.remove(&lane.remote);
+            if self.remotes.get(&probe_target.remote) == Some(&peer) {
+                self.remotes.remove(&probe_target.remote);
             }
         }
         if lanes.is_empty() {
@@ -196,25 +198,25 @@ impl Engine {
             return;
         }
         let mut tracks = Vec::with_capacity(lanes.len());
-        for lane in lanes {
-            match old.iter().position(|track| track.lane.is_same_way(&lane)) {
+        for probe_target in lanes {
+            match old.iter().position(|track| track.probe_target.is_same_target(&probe_target)) {
                 Some(place) => {
                     let mut track = old.swap_remove(place);
-                    track.lane = lane;
+                    track.probe_target = probe_target;
                     tracks.push(track);
                 }
                 None => {
                     self.fresh.insert(peer, ());
-                    tracks.push(Track::new(lane, now));
+                    tracks.push(TargetState::new(probe_target, now));
                 }
             }
         }
-        self.remotes.extend(tracks.iter().map(|track: &Track| (track.lane.remote, peer)));
+        self.remotes.extend(tracks.iter().map(|track: &TargetState| (track.probe_target.remote, peer)));
         if self.peers.is_empty() {
-            self.round_at = self.round_at.max(ask_from);
+            self.round_at = self.round_at.max(first_probe_at);
         }
-        self.peers.insert(peer, Ways { tracks: tracks.into(), paths, ask_from, touched });
-        self.judge_paths(&peer, now);
+        self.peers.insert(peer, PeerState { tracks: tracks.into(), paths, first_probe_at, touched });
+        self.evaluate_paths(&peer, now);
         self.file(&peer, now);
     }
 
@@ -234,7 +236,7 @@ impl Engine {
             return None;
         }
         let mut awaited = self.waiting.iter().filter(|(_, nonce)| self.is_awaited(nonce));
-        let lost = awaited.next().map(|(sent, _)| *sent + PATIENCE);
+        let lost = awaited.next().map(|(sent, _)| *sent + PROBE_TIMEOUT);
         let question = self.questions.values().min().copied();
         let back = self.returns.values().min().copied();
         Some([lost, question, back].into_iter().flatten().fold(self.round_at, Moment::min))
@@ -249,35 +251,38 @@ impl Engine {
         self.count_losses(now);
         let back = self.returns.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer);
         for peer in back.collect::<Vec<_>>() {
-            self.judge_paths(&peer, now);
+            self.evaluate_paths(&peer, now);
         }
         let mut chosen = BTreeSet::new();
         if now >= self.round_at {
             // Rounds that were missed during a long pause are skipped.
-            self.round_at = now + ROUND;
+            self.round_at = now + ROUND_INTERVAL;
             chosen.extend(self.round(now));
         }
         chosen.extend(self.questions.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer));
-        chosen.into_iter().flat_map(|peer| self.ask(peer, now, chance)).collect()
+        chosen.into_iter().flat_map(|peer| self.probe_peer(peer, now, chance)).collect()
     }
 
     /// Selects the peers to probe in this round.
     fn round(&mut self, now: Moment) -> Vec<Peer> {
         self.busy.retain(|_, until| *until > now);
-        let mut chosen: Vec<Peer> = turn(&self.busy, self.turns.busy).take(BUSY).collect();
+        let mut chosen: Vec<Peer> =
+            round_robin(&self.busy, self.turns.busy).take(MAX_BUSY_PER_ROUND).collect();
         self.turns.busy = chosen.last().copied().or(self.turns.busy);
-        let direct: Vec<Peer> = turn(&self.direct, self.turns.direct).take(DIRECT).collect();
+        let direct: Vec<Peer> =
+            round_robin(&self.direct, self.turns.direct).take(MAX_DIRECT_PER_ROUND).collect();
         self.turns.direct = direct.last().copied().or(self.turns.direct);
         chosen.extend(direct);
-        let down: Vec<Peer> = turn(&self.down, self.turns.down).take(DOWN).collect();
+        let down: Vec<Peer> = round_robin(&self.down, self.turns.down).take(MAX_DOWN_PER_ROUND).collect();
         self.turns.down = down.last().copied().or(self.turns.down);
         chosen.extend(down);
-        let may_be_asked = |peer: &&Peer| self.peers.get(peer).is_some_and(|ways| ways.ask_from <= now);
-        let fresh: Vec<Peer> = self.fresh.keys().filter(may_be_asked).take(OTHERS).copied().collect();
+        let may_be_asked = |peer: &&Peer| self.peers.get(peer).is_some_and(|ways| ways.first_probe_at <= now);
+        let fresh: Vec<Peer> =
+            self.fresh.keys().filter(may_be_asked).take(MAX_OTHERS_PER_ROUND).copied().collect();
         for peer in &fresh {
             self.fresh.remove(peer);
         }
-        let left = OTHERS.saturating_sub(fresh.len());
+        let left = MAX_OTHERS_PER_ROUND.saturating_sub(fresh.len());
         chosen.extend(fresh);
         let others = self.others(&chosen, left);
         chosen.extend(others);
@@ -287,7 +292,7 @@ impl Engine {
     /// Returns the next peers in round-robin order, at most `most`, that are not down, suspect or already chosen.
     fn others(&mut self, chosen: &[Peer], most: usize) -> Vec<Peer> {
         let mut others = Vec::new();
-        for peer in turn(&self.peers, self.turns.others).take(SEARCH) {
+        for peer in round_robin(&self.peers, self.turns.others).take(MAX_SCANNED_PEERS) {
             if others.len() == most {
                 break;
             }
@@ -302,25 +307,30 @@ impl Engine {
         others
     }
 
-    fn ask(&mut self, peer: Peer, now: Moment, chance: &mut dyn FnMut() -> u64) -> Vec<Probe> {
+    fn probe_peer(&mut self, peer: Peer, now: Moment, chance: &mut dyn FnMut() -> u64) -> Vec<Probe> {
         let ways = self.peers.get_mut(&peer);
-        let Some(ways) = ways.filter(|ways| ways.ask_from <= now) else { return Vec::new() };
+        let Some(ways) = ways.filter(|ways| ways.first_probe_at <= now) else { return Vec::new() };
         ways.touched = now;
         ways.paths.is_unreported = false;
         let lossy = ways.paths.lossy();
         let mut probes = Vec::new();
         let has_traffic = self.busy.contains_key(&peer) || now < self.full_until;
         for track in &mut ways.tracks {
-            let path = track.lane.path;
+            let path = track.probe_target.path;
             // The fast path bypasses the VXLAN device, so only the uplink counts its packets.
-            let bypasses_device = path == Path::Direct || track.lane.vxlan.is_some();
+            let bypasses_device = path == Path::Direct || track.probe_target.vxlan.is_some();
             let wants_full = has_traffic
                 || bypasses_device && now < self.uplink_busy_until
                 || path == Path::Vxlan && now < self.tunnels_busy_until
                 || ways.paths.is_reported(path, now);
             for kind in track.next_probes(wants_full, now) {
-                let probe =
-                    self.flights.send((peer, path, track.lane.remote), &track.lane, kind, now, chance());
+                let probe = self.flights.send(
+                    (peer, path, track.probe_target.remote),
+                    &track.probe_target,
+                    kind,
+                    now,
+                    chance(),
+                );
                 self.waiting.push_back((now, probe.nonce));
                 self.uplink.add_probe(probe.length);
                 if path == Path::Vxlan && !matches!(kind, ProbeKind::Underlay | ProbeKind::NoChecksum) {
@@ -328,12 +338,12 @@ impl Engine {
                 }
                 probes.push(Probe { lossy, ..probe });
                 if is_counted(kind) {
-                    count(&mut self.counters.sent, track.lane.family());
+                    count(&mut self.counters.sent, track.probe_target.family());
                 }
             }
         }
         if let Some(at) = self.questions.get_mut(&peer) {
-            *at = now + OFTEN;
+            *at = now + SUSPECT_INTERVAL;
         }
         probes
     }
@@ -359,7 +369,7 @@ impl Engine {
 
     /// Makes the probes of the next round full-sized, because a user is looking at the results.
     pub fn verify_soon(&mut self, now: Moment) {
-        self.full_until = self.round_at.max(now) + OFTEN;
+        self.full_until = self.round_at.max(now) + SUSPECT_INTERVAL;
     }
 
     /// Records the uplink's transmit counters. Called once per round. Direct paths have no counters of their own, and most
@@ -373,15 +383,15 @@ impl Engine {
     /// Records a probe that was received from another node at the address `from`.
     pub fn heard(&mut self, from: IpAddr, echo: &Echo, now: Moment) {
         let Some(peer) = self.remotes.get(&from).copied() else { return };
-        let is_it = |track: &Track| track.lane.remote == from && track.is_in_use();
+        let is_it = |track: &TargetState| track.probe_target.remote == from && track.is_in_use();
         if let Some(ways) = self.peers.get_mut(&peer) {
             ways.touched = now;
             ways.paths.heard(echo.lossy, now);
             // The kernel has replied over the path in use. Record that reply, so that it is not mistaken for traffic.
             let by = ways.tracks.iter().find(|track| is_it(track));
-            let length = by.filter(|_| echo.is_padded).map(|track| track.lane.full_length());
+            let length = by.filter(|_| echo.is_padded).map(|track| track.probe_target.full_length());
             self.uplink.add_probe(length);
-            if by.is_some_and(|track| track.lane.path == Path::Vxlan) {
+            if by.is_some_and(|track| track.probe_target.path == Path::Vxlan) {
                 self.tunnels.add_probe(length);
             }
         }
@@ -391,7 +401,7 @@ impl Engine {
     fn count_losses(&mut self, now: Moment) {
         let mut lost = Vec::new();
         for (sent, nonce) in &self.waiting {
-            if *sent + PATIENCE > now {
+            if *sent + PROBE_TIMEOUT > now {
                 break;
             }
             if let Some(flight) = self.flights.by_nonce.get_mut(nonce).filter(|flight| !flight.lost) {
@@ -405,7 +415,9 @@ impl Engine {
             }
             self.change(peer, |track| track.is(path, remote), now, |track| track.on_loss(kind, now));
         }
-        while let Some((_, nonce)) = self.waiting.front().filter(|(sent, _)| *sent + LATE <= now).copied() {
+        while let Some((_, nonce)) =
+            self.waiting.front().filter(|(sent, _)| *sent + LATE_REPLY_LIMIT <= now).copied()
+        {
             self.waiting.pop_front();
             self.flights.by_nonce.remove(&nonce);
         }
@@ -414,9 +426,9 @@ impl Engine {
     fn change(
         &mut self,
         peer: Peer,
-        is_it: impl Fn(&Track) -> bool,
+        is_it: impl Fn(&TargetState) -> bool,
         now: Moment,
-        change: impl FnOnce(&mut Track),
+        change: impl FnOnce(&mut TargetState),
     ) {
         let Some(ways) = self.peers.get_mut(&peer) else { return };
         let Some(track) = ways.tracks.iter_mut().find(|track| is_it(track)) else { return };
@@ -425,13 +437,13 @@ impl Engine {
         if track.health != before && track.is_in_use() {
             self.changes.push(Change { peer, before, now: track.report() });
         }
-        self.judge_paths(&peer, now);
+        self.evaluate_paths(&peer, now);
         self.file(&peer, now);
     }
 
-    fn judge_paths(&mut self, peer: &Peer, now: Moment) {
+    fn evaluate_paths(&mut self, peer: &Peer, now: Moment) {
         let Some(ways) = self.peers.get_mut(peer) else { return };
-        let changes = ways.paths.judge(&ways.tracks, now).into_iter();
+        let changes = ways.paths.evaluate(&ways.tracks, now).into_iter();
         self.path_changes.extend(changes.map(|(path, fault)| PathChange { peer: *peer, path, fault }));
         if let Some(due) = ways.paths.due() {
             self.returns.insert(*peer, due);
@@ -447,7 +459,7 @@ impl Engine {
         let kinds = [
             (&mut self.down, ways.is_down()),
             (&mut self.direct, ways.is_direct()),
-            (&mut self.needs_checksum, ways.tracks.iter().any(Track::needs_checksum)),
+            (&mut self.needs_checksum, ways.tracks.iter().any(TargetState::needs_checksum)),
         ];
         for (kind, is_one) in kinds {
             if is_one {
@@ -457,10 +469,10 @@ impl Engine {
             }
         }
         let others = self.questions.len() - usize::from(self.questions.contains_key(peer));
-        let is_watched = others < WATCHED && ways.tracks.iter().any(Track::is_watched);
-        if !ways.is_in_question() && !is_watched {
+        let is_watched = others < MAX_SUSPECTS_FOR_LOSS && ways.tracks.iter().any(TargetState::is_watched);
+        if !ways.is_suspect() && !is_watched {
             self.questions.remove(peer);
-        } else if others < QUESTIONS {
+        } else if others < MAX_SUSPECTS {
             self.questions.entry(*peer).or_insert(now);
         }
     }
@@ -472,9 +484,9 @@ impl Engine {
         if has_traffic {
             self.tunnels_busy_until = now + BUSY_FOR;
         }
-        let look = (has_traffic || now < self.uplink_busy_until) && now >= self.look_at;
+        let look = (has_traffic || now < self.uplink_busy_until) && now >= self.traffic_check_at;
         if look {
-            self.look_at = now + 2 * ROUND + Duration::from_millis(self.peers.len() as u64);
+            self.traffic_check_at = now + 2 * ROUND_INTERVAL + Duration::from_millis(self.peers.len() as u64);
         }
         look
     }
@@ -488,8 +500,8 @@ impl Engine {
     /// use.
     pub fn used(&mut self, peer: Peer, at: Moment, now: Moment) {
         let Some(ways) = self.peers.get(&peer) else { return };
-        let is_traffic = at > ways.touched + TRACE && now.saturating_sub(at) < BUSY_FOR;
-        if is_traffic && (self.busy.len() < KNOWN_BUSY || self.busy.contains_key(&peer)) {
+        let is_traffic = at > ways.touched + PROBE_USE_WINDOW && now.saturating_sub(at) < BUSY_FOR;
+        if is_traffic && (self.busy.len() < MAX_BUSY_PEERS || self.busy.contains_key(&peer)) {
             self.busy.insert(peer, now + BUSY_FOR);
         }
     }
@@ -516,12 +528,12 @@ impl Engine {
     /// Returns the state of each of a peer's targets that is in use. Empty for a peer without targets.
     pub fn report(&self, peer: &Peer) -> impl Iterator<Item = TargetReport> + '_ {
         let tracks = self.peers.get(peer).into_iter().flat_map(|ways| &ways.tracks);
-        tracks.filter(|track| track.is_in_use()).map(Track::report)
+        tracks.filter(|track| track.is_in_use()).map(TargetState::report)
     }
 
     /// Returns a peer's health, which is the worst health among its targets that are in use.
     pub fn health(&self, peer: &Peer) -> Health {
-        self.peers.get(peer).map_or(Health::Unknown, Ways::health)
+        self.peers.get(peer).map_or(Health::Unknown, PeerState::health)
     }
 
     /// Returns all peers, each with its health.
@@ -532,7 +544,7 @@ impl Engine {
     /// Returns true if this node seems isolated: at least one peer is down, and no peer has answered for a few rounds. The
     /// stored health of the other peers is ignored, because in a large cluster most of them have not been probed recently.
     pub fn is_alone(&self, now: Moment) -> bool {
-        let lately = self.answered.is_some_and(|answered| now.saturating_sub(answered) < ALONE);
+        let lately = self.answered.is_some_and(|answered| now.saturating_sub(answered) < ISOLATION_TIMEOUT);
         !lately && self.down().next().is_some()
     }
 
@@ -545,7 +557,7 @@ impl Engine {
     /// Returns the peers whose path in use works, but loses packets.
     pub fn lossy(&self) -> Vec<Peer> {
         let is_lossy =
-            |ways: &Ways| ways.tracks.iter().any(|track| track.is_in_use() && track.loss().is_some());
+            |ways: &PeerState| ways.tracks.iter().any(|track| track.is_in_use() && track.loss().is_some());
         self.peers.iter().filter(|(_, ways)| is_lossy(ways)).map(|(peer, _)| *peer).collect()
     }
 
@@ -562,7 +574,7 @@ impl Engine {
 }
 
 /// Iterates over all peers once, starting after `last` and wrapping around.
-fn turn<V>(map: &BTreeMap<Peer, V>, last: Option<Peer>) -> impl Iterator<Item = Peer> {
+fn round_robin<V>(map: &BTreeMap<Peer, V>, last: Option<Peer>) -> impl Iterator<Item = Peer> {
     let from = last.map_or(Bound::Unbounded, Bound::Excluded);
     let rest = last.map_or(Bound::Excluded(Peer::from_bytes([0; 16])), Bound::Included);
     let (before, behind) = (map.range((Bound::Unbounded, rest)), map.range((from, Bound::Unbounded)));

@@ -27,7 +27,7 @@ pub use target::{Health, TargetReport};
 pub use traffic::Sent;
 
 /// The time after which an unanswered probe counts as lost. A reply that arrives later is still accepted.
-pub const PATIENCE: Duration = Duration::from_millis(500);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A point in time, expressed as the duration since a fixed starting point.
 pub type Moment = Duration;
@@ -71,7 +71,7 @@ impl ProbeTarget {
     }
 
     /// Returns true if both describe the same target, regardless of whether it is in use.
-    fn is_same_way(&self, other: &ProbeTarget) -> bool {
+    fn is_same_target(&self, other: &ProbeTarget) -> bool {
         self.network == other.network
             && self.path == other.path
             && self.local == other.local

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tartan_model::{NodeId, Path, PathFault};
 
-use crate::target::Track;
+use crate::target::TargetState;
 use crate::{Health, Moment};
 
 /// The initial hold time: how long a failed path must pass probes before it is used again.
@@ -16,10 +16,10 @@ const FIRST_HOLD: Duration = Duration::from_secs(1);
 /// Maximum time that a failed path must pass probes before it is used again.
 const LONGEST_HOLD: Duration = Duration::from_secs(64);
 /// If a path fails again within this time, its hold time is multiplied by four.
-const CALM: Duration = Duration::from_secs(300);
+const FLAP_WINDOW: Duration = Duration::from_secs(300);
 /// How long a peer's report of lossy paths stays valid. In a large cluster, each peer is probed, and reports, only
 /// occasionally.
-const REPORTED: Duration = Duration::from_secs(60);
+const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The smallest change of the loss percentage that is reported.
 const LOSS_STEP: u8 = 10;
@@ -84,18 +84,18 @@ pub(crate) struct PeerPaths {
 #[derive(Debug, Default)]
 struct Record {
     fault: Option<PathFault>,
-    /// The number of successive faults that were less than [`CALM`] apart. `failed` is the time of the last one.
+    /// The number of successive faults that were less than [`FLAP_WINDOW`] apart. `failed` is the time of the last one.
     faults: u32,
     failed: Option<Moment>,
     /// The time since which the faulty path has been passing probes again.
-    whole: Option<Moment>,
+    healthy_since: Option<Moment>,
 }
 
 /// The current assessment of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Unknown,
-    Whole,
+    Healthy,
     Faulty(PathFault),
 }
 
@@ -117,7 +117,7 @@ impl PeerPaths {
 
     /// Reevaluates the paths, and returns those whose fault has changed. The sleeve is skipped, because it reports its own
     /// losses.
-    pub(crate) fn judge(&mut self, tracks: &[Track], now: Moment) -> Vec<(Path, Option<PathFault>)> {
+    pub(crate) fn evaluate(&mut self, tracks: &[TargetState], now: Moment) -> Vec<(Path, Option<PathFault>)> {
         let mut changes = Vec::new();
         let mut lossy = Vec::new();
         for path in [Path::Direct, Path::Vxlan, Path::WireGuard] {
@@ -126,7 +126,9 @@ impl PeerPaths {
             // peer may keep the path.
             if matches!(verdict, Verdict::Faulty(fault) if !fault.is_partial()) {
                 lossy.push(path);
-            } else if tracks.iter().any(|track| track.lane.path == path) && self.is_reported(path, now) {
+            } else if tracks.iter().any(|track| track.probe_target.path == path)
+                && self.is_reported(path, now)
+            {
                 verdict = Verdict::Faulty(PathFault::NoAnswerForPeer);
             }
             let record = self.records.entry(path).or_default();
@@ -141,7 +143,7 @@ impl PeerPaths {
     }
 
     pub(crate) fn is_reported(&self, path: Path, now: Moment) -> bool {
-        let fresh = self.reported.filter(|(_, at)| now.saturating_sub(*at) < REPORTED);
+        let fresh = self.reported.filter(|(_, at)| now.saturating_sub(*at) < REPORT_LIFETIME);
         fresh.is_some_and(|(lossy, _)| lossy.contains(path))
     }
 
@@ -152,7 +154,7 @@ impl PeerPaths {
 
     /// Returns the earliest time at which a recovering path will be used again, provided that it keeps passing probes.
     pub(crate) fn due(&self) -> Option<Moment> {
-        self.records.values().filter_map(|record| Some(record.whole? + record.hold())).min()
+        self.records.values().filter_map(|record| Some(record.healthy_since? + record.hold())).min()
     }
 }
 
@@ -163,9 +165,9 @@ impl Record {
         match verdict {
             Verdict::Unknown => {}
             Verdict::Faulty(fault) => {
-                self.whole = None;
+                self.healthy_since = None;
                 if before.is_none() {
-                    let is_again = self.failed.is_some_and(|at| now.saturating_sub(at) < CALM);
+                    let is_again = self.failed.is_some_and(|at| now.saturating_sub(at) < FLAP_WINDOW);
                     self.faults = if is_again { self.faults.saturating_add(1) } else { 1 };
                     self.failed = Some(now);
                 }
@@ -178,11 +180,11 @@ impl Record {
                     self.fault = Some(fault);
                 }
             }
-            Verdict::Whole if before.is_none() => {}
-            Verdict::Whole => {
-                let since = *self.whole.get_or_insert(now);
+            Verdict::Healthy if before.is_none() => {}
+            Verdict::Healthy => {
+                let since = *self.healthy_since.get_or_insert(now);
                 if now.saturating_sub(since) >= self.hold() {
-                    (self.fault, self.whole) = (None, None);
+                    (self.fault, self.healthy_since) = (None, None);
                 }
             }
         }
@@ -196,13 +198,13 @@ impl Record {
 }
 
 /// Combines the health of all targets of a path into one verdict.
-fn verdict(tracks: &[Track], path: Path) -> Verdict {
-    let tracks = tracks.iter().filter(|track| track.lane.path == path);
+fn verdict(tracks: &[TargetState], path: Path) -> Verdict {
+    let tracks = tracks.iter().filter(|track| track.probe_target.path == path);
     match tracks.clone().map(|track| track.health).max() {
         Some(Health::Works) => tracks
-            .filter_map(Track::loss)
+            .filter_map(TargetState::loss)
             .max()
-            .map_or(Verdict::Whole, |loss| Verdict::Faulty(PathFault::Loss(loss))),
+            .map_or(Verdict::Healthy, |loss| Verdict::Faulty(PathFault::Loss(loss))),
         Some(Health::LargeLost) => Verdict::Faulty(PathFault::LargePacketsLost),
         Some(Health::OneWay | Health::Dead) => Verdict::Faulty(PathFault::NoAnswer),
         Some(Health::Unknown) | None => Verdict::Unknown,

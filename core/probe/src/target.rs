@@ -10,20 +10,20 @@ use crate::search::MtuSearch;
 use crate::{Moment, ProbeKind, ProbeTarget};
 
 /// The number of consecutive lost probes after which a target no longer counts as working.
-const LOST: u8 = 4;
-/// Replaces [`LOST`] on a path that already loses some packets.
-const LOST_IF_LOSSY: u8 = 10;
+const MAX_LOST: u8 = 4;
+/// Replaces [`MAX_LOST`] on a path that already loses some packets.
+const MAX_LOST_IF_LOSSY: u8 = 10;
 /// The interval between full-sized probes on an idle path. A fault of large packets must be found within 30 s.
 const FULL_INTERVAL: Duration = Duration::from_secs(26);
 /// The number of consecutive replies after which a target counts as working again.
-const GOOD: u8 = 2;
+const MIN_REPLIES_TO_RECOVER: u8 = 2;
 /// A target that goes down again within this time needs more replies before it counts as working.
-const CALM: Duration = Duration::from_secs(60);
+const FLAP_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of consecutive replies that a target needs to count as working again.
-const MOST_GOOD: u8 = 16;
+const MAX_REPLIES_TO_RECOVER: u8 = 16;
 /// Maximum age of a probe from the peer that still proves that the peer's packets arrive. A node probes an unresponsive peer
 /// every second.
-const FRESH: Duration = Duration::from_millis(1600);
+const MAX_PEER_PROBE_AGE: Duration = Duration::from_millis(1600);
 
 /// The health of a probe target, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,8 +80,8 @@ pub struct TargetReport {
 
 /// A probe target with its health and probe statistics.
 #[derive(Debug, Clone)]
-pub(crate) struct Track {
-    pub(crate) lane: ProbeTarget,
+pub(crate) struct TargetState {
+    pub(crate) probe_target: ProbeTarget,
     pub(crate) health: Health,
     since: Moment,
     answered: Option<Moment>,
@@ -94,9 +94,9 @@ pub(crate) struct Track {
     lost_small: u8,
     good_full: u8,
     good_small: u8,
-    /// The number of successive outages that were less than [`CALM`] apart. `died` is the time of the last one.
-    deaths: u8,
-    died: Option<Moment>,
+    /// The number of successive outages that were less than [`FLAP_WINDOW`] apart. `died` is the time of the last one.
+    outages: u8,
+    last_outage: Option<Moment>,
     losses: LossWindow,
     /// The number of probes still to send at short intervals, to measure the loss.
     watch: u32,
@@ -111,10 +111,10 @@ pub(crate) struct Track {
     lost_without_checksum: u8,
 }
 
-impl Track {
-    pub(crate) fn new(lane: ProbeTarget, now: Moment) -> Track {
-        Track {
-            lane,
+impl TargetState {
+    pub(crate) fn new(probe_target: ProbeTarget, now: Moment) -> TargetState {
+        TargetState {
+            probe_target,
             health: Health::Unknown,
             since: now,
             answered: None,
@@ -125,8 +125,8 @@ impl Track {
             lost_small: 0,
             good_full: 0,
             good_small: 0,
-            deaths: 0,
-            died: None,
+            outages: 0,
+            last_outage: None,
             losses: LossWindow::default(),
             watch: 0,
             verified: now,
@@ -139,10 +139,10 @@ impl Track {
 
     pub(crate) fn report(&self) -> TargetReport {
         TargetReport {
-            network: self.lane.network.clone(),
-            path: self.lane.path,
-            family: self.lane.family(),
-            full: self.lane.full,
+            network: self.probe_target.network.clone(),
+            path: self.probe_target.path,
+            family: self.probe_target.family(),
+            full: self.probe_target.full,
             health: self.health,
             since: self.since,
             answered: self.answered,
@@ -151,11 +151,14 @@ impl Track {
             loss: if self.health.is_down() { 100 } else { self.losses.percent() },
             is_lossy: self.loss().is_some(),
             path_mtu: match self.health {
-                Health::Works => Some(self.lane.full_length()),
+                Health::Works => Some(self.probe_target.full_length()),
                 Health::LargeLost => self.found,
                 Health::Unknown | Health::OneWay | Health::Dead => None,
             },
-            host_answers: self.lane.underlay.map(|_| self.lost_underlay.is_some_and(|lost| lost < LOST)),
+            host_answers: self
+                .probe_target
+                .underlay
+                .map(|_| self.lost_underlay.is_some_and(|lost| lost < MAX_LOST)),
         }
     }
 
@@ -166,21 +169,21 @@ impl Track {
 
     /// Returns true if traffic uses this target's path. Otherwise the path is only probed.
     pub(crate) fn is_in_use(&self) -> bool {
-        self.lane.device.is_none()
+        self.probe_target.device.is_none()
     }
 
     /// Returns true if this target has the given path and remote address.
     pub(crate) fn is(&self, path: Path, remote: IpAddr) -> bool {
-        self.lane.path == path && self.lane.remote == remote
+        self.probe_target.path == path && self.probe_target.remote == remote
     }
 
     /// Returns true if the underlay drops VXLAN packets without a UDP checksum, and passes others.
     pub(crate) fn needs_checksum(&self) -> bool {
-        self.lane.vxlan.is_some() && self.lost_without_checksum >= LOST
+        self.probe_target.vxlan.is_some() && self.lost_without_checksum >= MAX_LOST
     }
 
     fn doubts_checksum(&self) -> bool {
-        self.lane.vxlan.is_some() && (1..LOST).contains(&self.lost_without_checksum)
+        self.probe_target.vxlan.is_some() && (1..MAX_LOST).contains(&self.lost_without_checksum)
     }
 
     /// Returns the probes to send now. An idle, working path gets one small probe, or a full-sized probe if `wants_full` is
@@ -199,15 +202,18 @@ impl Track {
         let mut probes = Vec::new();
         probes.extend(full.then_some(ProbeKind::Full));
         probes.extend(small.then(|| ProbeKind::Small(self.losses.send())));
-        if self.lane.vxlan.is_some() && !self.health.is_down() && (full || self.lost_without_checksum > 0) {
+        if self.probe_target.vxlan.is_some()
+            && !self.health.is_down()
+            && (full || self.lost_without_checksum > 0)
+        {
             probes.push(ProbeKind::NoChecksum);
         }
-        if self.lost_small > 0 && self.lane.underlay.is_some() && self.is_in_use() {
+        if self.lost_small > 0 && self.probe_target.underlay.is_some() && self.is_in_use() {
             probes.push(ProbeKind::Underlay);
         }
         if self.health == Health::LargeLost && self.is_in_use() {
             if self.search.is_none() && (self.found.is_none() || is_old) {
-                (self.search, self.verified) = (Some(MtuSearch::new(self.lane.full_length())), now);
+                (self.search, self.verified) = (Some(MtuSearch::new(self.probe_target.full_length())), now);
             }
             probes.extend(self.search.iter_mut().flat_map(MtuSearch::next_round).map(ProbeKind::Sized));
         }
@@ -220,7 +226,7 @@ impl Track {
     }
 
     /// Returns true if the target's health may be about to change, so that it should be probed more often.
-    pub(crate) fn is_in_question(&self) -> bool {
+    pub(crate) fn is_suspect(&self) -> bool {
         match self.health {
             Health::Works => self.lost_full > 0 || self.lost_small > 0 || self.doubts_checksum(),
             Health::Unknown => self.lost_full > 0 || self.good_small > 0,
@@ -260,7 +266,7 @@ impl Track {
         (self.lost_small, self.lost_underlay) = (0, None);
         // Smooth the round-trip time as TCP does (RFC 6298, section 2).
         self.rtt = Some(self.rtt.map_or(rtt, |old| (old * 7 + rtt) / 8));
-        self.judge(now);
+        self.evaluate(now);
     }
 
     pub(crate) fn on_loss(&mut self, kind: ProbeKind, now: Moment) {
@@ -292,7 +298,7 @@ impl Track {
         if self.health == Health::Works {
             self.watch = CLEAN + 2;
         }
-        self.judge(now);
+        self.evaluate(now);
     }
 
     fn record_search(&mut self, size: u16, is_answered: bool) {
@@ -310,19 +316,20 @@ impl Track {
         if is_large && self.health == Health::Works {
             self.verified = now;
         }
-        self.judge(now);
+        self.evaluate(now);
     }
 
     /// Updates the target's health from the probe counters.
-    pub(crate) fn judge(&mut self, now: Moment) {
+    pub(crate) fn evaluate(&mut self, now: Moment) {
         let next = self.next(now);
         if next == self.health {
             return;
         }
         if next.is_down() && !self.health.is_down() {
-            let again = self.died.is_some_and(|died| now.saturating_sub(died) < CALM);
-            self.deaths = if again { self.deaths.saturating_add(1) } else { 1 };
-            self.died = Some(now);
+            let again =
+                self.last_outage.is_some_and(|last_outage| now.saturating_sub(last_outage) < FLAP_WINDOW);
+            self.outages = if again { self.outages.saturating_add(1) } else { 1 };
+            self.last_outage = Some(now);
         }
         let only_the_manner = next.is_down() && self.health.is_down();
         if !only_the_manner {
@@ -336,7 +343,7 @@ impl Track {
     }
 
     fn next(&self, now: Moment) -> Health {
-        let lost = if self.losses.gaps() > 1 { LOST_IF_LOSSY } else { LOST };
+        let lost = if self.losses.gaps() > 1 { MAX_LOST_IF_LOSSY } else { MAX_LOST };
         // One counter may lag by one: the first lost probe had only one size, and all later probes were sent in both sizes.
         let silent =
             self.lost_full.max(self.lost_small) >= lost && self.lost_full.min(self.lost_small) >= lost - 1;
@@ -349,7 +356,9 @@ impl Track {
             Health::OneWay | Health::Dead if self.good_small >= self.needed() && only_small => {
                 Health::LargeLost
             }
-            Health::Works | Health::Unknown if only_small && self.good_small >= GOOD => Health::LargeLost,
+            Health::Works | Health::Unknown if only_small && self.good_small >= MIN_REPLIES_TO_RECOVER => {
+                Health::LargeLost
+            }
             Health::OneWay | Health::Dead => self.down(now),
             _ if silent => self.down(now),
             same => same,
@@ -357,13 +366,14 @@ impl Track {
     }
 
     fn down(&self, now: Moment) -> Health {
-        let fresh = self.heard.is_some_and(|heard| now.saturating_sub(heard) <= FRESH);
+        let fresh = self.heard.is_some_and(|heard| now.saturating_sub(heard) <= MAX_PEER_PROBE_AGE);
         if fresh { Health::OneWay } else { Health::Dead }
     }
 
     fn needed(&self) -> u8 {
-        GOOD.checked_shl(u32::from(self.deaths.saturating_sub(1)))
+        MIN_REPLIES_TO_RECOVER
+            .checked_shl(u32::from(self.outages.saturating_sub(1)))
             .filter(|needed| *needed > 0)
-            .map_or(MOST_GOOD, |needed| needed.min(MOST_GOOD))
+            .map_or(MAX_REPLIES_TO_RECOVER, |needed| needed.min(MAX_REPLIES_TO_RECOVER))
     }
 }

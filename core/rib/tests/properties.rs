@@ -95,7 +95,7 @@ impl Session {
     }
 }
 
-fn about(update: &Update) -> Source {
+fn source_of(update: &Update) -> Source {
     match update {
         Update::Open(source, _)
         | Update::Announce(source, ..)
@@ -107,7 +107,7 @@ fn about(update: &Update) -> Source {
 /// Computes the expected routes from all updates, without using [`Rib`].
 fn from_scratch(updates: &[Update]) -> Installed {
     let mut sessions: BTreeMap<Source, Session> = BTreeMap::new();
-    updates.iter().for_each(|update| sessions.entry(about(update)).or_default().apply(update));
+    updates.iter().for_each(|update| sessions.entry(source_of(update)).or_default().apply(update));
     let routes = || sessions.values().flat_map(|session| &session.routes);
     let best_to = |to: &Cidr| {
         let here = || routes().filter(|(prefix, _)| prefix == to).map(|(_, candidate)| candidate);

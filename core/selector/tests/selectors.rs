@@ -4,7 +4,7 @@
 use tartan_selector::{MAX_LENGTH, Selector};
 
 #[test]
-fn the_canonical_form() {
+fn selectors_print_in_canonical_form() {
     let cases = [
         ("", "all()"),
         (" \t ", "all()"),
@@ -47,7 +47,7 @@ fn the_canonical_form() {
 }
 
 #[test]
-fn what_is_wrong_and_where() {
+fn syntax_errors_report_position_and_cause() {
     let cases = [
         (
             "a",
@@ -107,7 +107,7 @@ fn conditions_on_namespaces() {
 }
 
 #[test]
-fn all_labels_are_named_once() {
+fn labels_lists_each_label_once() {
     let text = "a == 'b' && (!has(c) || d not in {'e'}) && a != 'f' && all()";
     let selector: Selector = text.parse().unwrap();
     assert_eq!(selector.labels().into_iter().collect::<Vec<_>>(), ["a", "c", "d"]);
@@ -115,7 +115,7 @@ fn all_labels_are_named_once() {
 }
 
 #[test]
-fn two_conditions_become_one() {
+fn and_combines_and_flattens_selectors() {
     let joined = |first: &str, second: &str| {
         let [first, second] = [first, second].map(|text| text.parse::<Selector>().unwrap());
         first.and(second).to_string()

@@ -11,18 +11,18 @@ use std::time::Duration;
 use tartan_model::{Mac, NodeId};
 use tartan_probe::{EchoKind, echo_in_packet};
 
-use crate::cut::Outgoing;
+use crate::coalescing::{Device, Incoming, Joiner};
 use crate::fragment::Reassembly;
 use crate::frame::{self, HEADER, Header, Kind};
 use crate::index::Index;
 use crate::ip::{CONGESTED, ETHERNET};
-use crate::join::{Device, Incoming, Joiner};
 use crate::outbox::Outbox;
 use crate::peer::{Peer, node_number};
 use crate::probe::Probe;
 use crate::routes::Routes;
+use crate::segmentation::Outgoing;
+use crate::send_batch::{MAX_SEND_BATCHES, SendBatch, Wire};
 use crate::timers::Timers;
-use crate::train::{MAX_TRAINS, Train, Wire};
 use crate::{DropReason, Drops, Event, Moment, Settings, TunnelPeer};
 
 /// Maximum length of a handshake datagram, in bytes.
@@ -72,7 +72,7 @@ pub struct Engine {
     /// Indexes of the peers that receive broadcast, multicast and unknown unicast Ethernet frames.
     flooded: Vec<usize>,
     timers: Timers,
-    trains: [Train; MAX_TRAINS],
+    trains: [SendBatch; MAX_SEND_BATCHES],
     outbox: Outbox,
     joiner: Joiner,
     reassembly: Reassembly,
@@ -188,7 +188,7 @@ impl Engine {
             self.timers.update(at, peer);
             probes.iter().for_each(|(to, probe)| self.outbox.push(*to, 0, probe));
             if needs_help {
-                self.ask_relays(at, now);
+                self.probe_relays(at, now);
             }
         }
     }
@@ -245,7 +245,7 @@ impl Engine {
             self.flush(now, wire);
         }
         let own = self.trains.iter().position(|train| train.peer == at && !train.is_free());
-        let free = || self.trains.iter().position(Train::is_free);
+        let free = || self.trains.iter().position(SendBatch::is_free);
         let train = own.or_else(free).and_then(|train| self.trains.get_mut(train));
         let (Some(train), Some(peer)) = (train, self.peers.get_mut(at)) else { return Ok(()) };
         train.peer = at;
@@ -271,7 +271,7 @@ impl Engine {
         let header = header.ok_or(DropReason::Malformed)?;
         let relay = self.by_address.find(arrival.from).ok_or(DropReason::Stranger)?;
         if header.destination != self.number {
-            return self.pass_on(relay, &header, arrival.ecn, datagram);
+            return self.relay_datagram(relay, &header, arrival.ecn, datagram);
         }
         let sender = self.numbered(header.source).and_then(|at| self.peers.get(at));
         // Report the sender's own address, so that a relayed handshake is answered like a direct one.
@@ -302,7 +302,7 @@ impl Engine {
             peer,
             counter: header.counter,
             is_frame: matches!(kind, Kind::Ethernet | Kind::EthernetFragment),
-            has_open_checksum: header.label.has_open_checksum,
+            has_partial_checksum: header.label.has_partial_checksum,
             continues: header.label.continues,
             is_congested: origin.ecn == CONGESTED,
         };
@@ -368,7 +368,7 @@ impl Engine {
             if header.cipher.is_some() && peer.location.follow(from) {
                 self.by_address.add(from, at);
             }
-            peer.path.on_heard(now);
+            peer.path.on_frame_received(now);
             self.timers.update(at, peer);
         }
         Ok((at, length))

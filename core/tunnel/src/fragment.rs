@@ -84,7 +84,7 @@ mod tests {
     proptest! {
         /// Fragments arrive in any order, and some are duplicated.
         #[test]
-        fn a_packet_is_whole_once_all_fragments_are_there(
+        fn a_packet_is_reassembled_once_all_fragments_arrive(
             length in 1..5000_usize,
             room in 30..1500_usize,
             order in prop::collection::vec(any::<prop::sample::Index>(), 0..400),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_that_are_never_whole_do_not_pile_up() {
+    fn incomplete_packets_do_not_accumulate() {
         let mut reassembly = Reassembly::default();
         for packet in 0..1000 {
             assert_eq!(reassembly.add(7, packet * 10, &[0, 2, 1]), Ok(None));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_that_make_no_packet_are_refused() {
+    fn invalid_fragments_are_rejected() {
         let mut reassembly = Reassembly::default();
         let long = [&[0, 255][..], &[0; 1000]].concat();
         let contents: [&[u8]; 6] = [&[], &[0], &[0, 1], &[2, 2, 1], &[0, 0, 1], &long];

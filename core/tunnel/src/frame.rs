@@ -24,7 +24,7 @@ pub(crate) const TAG: usize = 16;
 /// handshake.
 const MARK: u8 = 0x80;
 const VERSION: u8 = 1;
-const OPEN_CHECKSUM: u8 = 0x80;
+const PARTIAL_CHECKSUM: u8 = 0x80;
 const CONTINUES: u8 = 0x40;
 const HOP_LIMIT: u8 = 0x0f;
 const NETWORK: [u8; 3] = [0; 3];
@@ -53,7 +53,7 @@ pub(crate) struct Label {
     /// The receiver's queue number.
     pub(crate) queue: u8,
     /// True if the packet's transport checksum has not been computed yet (checksum offload).
-    pub(crate) has_open_checksum: bool,
+    pub(crate) has_partial_checksum: bool,
     /// True if the packet is a segment of the same GSO super-packet as the previous frame's packet.
     pub(crate) continues: bool,
 }
@@ -78,11 +78,11 @@ impl Kind {
 
 impl Header {
     pub(crate) fn encode(&self) -> [u8; HEADER] {
-        let Label { kind, queue, has_open_checksum, continues } = self.label;
+        let Label { kind, queue, has_partial_checksum, continues } = self.label;
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         let mut bytes = [0; HEADER];
         bytes[0] = MARK | (VERSION << 4) | kind as u8;
-        bytes[1] = flag(has_open_checksum, OPEN_CHECKSUM) | flag(continues, CONTINUES);
+        bytes[1] = flag(has_partial_checksum, PARTIAL_CHECKSUM) | flag(continues, CONTINUES);
         bytes[1] |= (cipher_number(self.cipher) << 4) | (self.hops & HOP_LIMIT);
         bytes[2] = queue;
         bytes[3..6].copy_from_slice(&NETWORK);
@@ -100,7 +100,7 @@ impl Header {
         let label = Label {
             kind: *Kind::ALL.get(usize::from(first & 0xf)).filter(|_| is_known && second & HOP_LIMIT > 0)?,
             queue: *queue,
-            has_open_checksum: second & OPEN_CHECKSUM != 0,
+            has_partial_checksum: second & PARTIAL_CHECKSUM != 0,
             continues: second & CONTINUES != 0,
         };
         Some(Header {
@@ -157,10 +157,10 @@ mod tests {
     fn headers() -> impl Iterator<Item = Header> {
         let ciphers = [None].into_iter().chain(Cipher::ALL.map(Some));
         let labels = Kind::ALL.into_iter().flat_map(|kind| {
-            [(false, false), (true, false), (true, true)].map(|(has_open_checksum, continues)| Label {
+            [(false, false), (true, false), (true, true)].map(|(has_partial_checksum, continues)| Label {
                 kind,
                 queue: 3,
-                has_open_checksum,
+                has_partial_checksum,
                 continues,
             })
         });
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_this_release_does_not_know_is_refused() {
+    fn unsupported_headers_are_rejected() {
         let good = headers().next().unwrap().encode();
         assert_eq!(Header::decode(&good[..HEADER - 1]), None);
         // An unknown version, an unknown kind, a hop limit of 0, and an unknown network.
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_as_large_as_pods_mtu_takes_into_account() {
+    fn frame_overhead_matches_the_pod_mtu_calculation() {
         for (family, outer) in [(Family::Ipv4, 28), (Family::Ipv6, 48)] {
             let plain = u32::try_from(HEADER).unwrap() + outer;
             assert_eq!(plain, family.vxlan_overhead());

@@ -166,7 +166,7 @@ pub(crate) fn mark_congested(packet: &mut [u8]) -> bool {
 
 /// Completes a checksum that the kernel offloaded. It covers all bytes from `start`, and is stored at `start + offset`. That
 /// field must already hold the pseudo-header sum.
-pub(crate) fn close_checksum(packet: &mut [u8], start: usize, offset: usize) {
+pub(crate) fn complete_checksum(packet: &mut [u8], start: usize, offset: usize) {
     let sum = !fold(sum(packet.get(start..).unwrap_or_default(), 0));
     // In UDP, 0 means "no checksum" (RFC 768).
     write(packet, start + offset, if sum == 0 { u16::MAX } else { sum });

@@ -2,7 +2,7 @@
 //! without encryption ("sealing").
 //!
 //! An [`Engine`] has no socket, clock or random source. Its inputs are packets from the TUN device, frames from the TAP device,
-//! datagrams from peers, and the time. Its outputs are datagrams, packets and events. Its memory is bounded: [`MAX_TRAINS`]
+//! datagrams from peers, and the time. Its outputs are datagrams, packets and events. Its memory is bounded: [`MAX_SEND_BATCHES`]
 //! buffers of 64 KB for queued datagrams, and [`MAX_PARTIAL`] packets in reassembly.
 //!
 //! Three things make it fast. The kernel delivers up to 64 KB of a flow as one GSO super-packet, whose frames are sent with one
@@ -15,15 +15,15 @@
 //! If a peer does not answer directly, up to two other nodes relay datagrams to it. Relays cannot decrypt them. Keys and
 //! counters are end-to-end, so they stay valid when the route changes.
 
-mod cut;
+mod coalescing;
 mod engine;
 mod fragment;
 mod frame;
 mod index;
 mod ip;
-mod join;
 mod location;
 mod loss;
+mod next_hop;
 mod offload;
 mod outbox;
 mod path;
@@ -31,9 +31,9 @@ mod peer;
 mod probe;
 mod routes;
 mod seal;
+mod segmentation;
+mod send_batch;
 mod timers;
-mod train;
-mod way;
 mod window;
 
 use std::collections::BTreeMap;
@@ -43,10 +43,10 @@ use std::time::Duration;
 use tartan_handshake::PeerKeys;
 use tartan_model::{Cidr, Cipher, Mac, Mtu, NodeId};
 
+pub use coalescing::{Device, Packet};
 pub use engine::{Arrival, Engine};
 pub use fragment::MAX_PARTIAL;
-pub use join::{Device, Packet};
-pub use train::{Datagrams, MAX_TRAINS, Wire};
+pub use send_batch::{Datagrams, MAX_SEND_BATCHES, Wire};
 
 /// A point in time, measured since the machine booted. Frame counters start from it, so that an engine that gets the keys of an
 /// earlier engine does not reuse its counters.

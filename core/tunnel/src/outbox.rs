@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::train::{Datagrams, MAX_BYTES, MAX_FRAMES, Wire};
+use crate::send_batch::{Datagrams, MAX_BYTES, MAX_FRAMES, Wire};
 
 /// Datagrams that are queued until the engine flushes. Consecutive datagrams with the same size and destination are sent with
 /// one system call.
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn datagrams_of_one_size_leave_together() {
+    fn datagrams_of_one_size_are_batched() {
         let [one, other] = [1, 2].map(|last| SocketAddr::from(([192, 0, 2, last], 8473)));
         let mut outbox = Outbox::default();
         for (to, ecn, length) in

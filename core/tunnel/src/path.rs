@@ -23,18 +23,18 @@ const STEPS: u16 = 6;
 /// Minimum and maximum duration of a probe round.
 const ROUND: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(2)];
 /// The number of consecutive unanswered rounds after which a peer counts as unreachable.
-const LOST: u32 = 4;
+const MAX_LOST_ROUNDS: u32 = 4;
 /// The interval between probe rounds while packets are being sent to a reachable peer.
-const BUSY: Duration = Duration::from_millis(500);
+const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between probe rounds on an idle path. NAT mappings last at least 30 s (RFC 4787, section 4.3, requires more).
-const IDLE: Duration = Duration::from_secs(25);
+const IDLE_INTERVAL: Duration = Duration::from_secs(25);
 /// The interval between small probes from behind NAT. A router that has lost its state or changed its address drops all incoming
 /// datagrams until the next one.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 /// The interval after which larger datagram sizes are probed again.
-const RAISE: Duration = Duration::from_secs(60);
+const RAISE_INTERVAL: Duration = Duration::from_secs(60);
 /// Probe replies that took longer than this are ignored as outdated.
-const STALE: Duration = Duration::from_secs(5);
+const MAX_REPLY_AGE: Duration = Duration::from_secs(5);
 
 /// The probing state of one path to a peer.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(crate) struct Path {
     answered: u16,
     /// The number of consecutive rounds without a reply.
     lost: u32,
-    /// Whether the peer answers. `None` until the first reply or the first [`LOST`] unanswered rounds.
+    /// Whether the peer answers. `None` until the first reply or the first [`MAX_LOST_ROUNDS`] unanswered rounds.
     is_alive: Option<bool>,
     /// True if packets were sent since the last round.
     is_busy: bool,
@@ -84,7 +84,7 @@ impl Path {
             found: None,
             round_trip: Duration::ZERO,
             due: start,
-            raise_at: start + RAISE,
+            raise_at: start + RAISE_INTERVAL,
             meter: LossMeter::default(),
             echo_due: None,
             check_at: None,
@@ -162,7 +162,7 @@ impl Path {
     }
 
     fn timeout(&self) -> Duration {
-        (self.round_trip * 3).max(BUSY)
+        (self.round_trip * 3).max(BUSY_INTERVAL)
     }
 
     /// Schedules the next round for `at` or earlier, unless a round is in progress.
@@ -201,7 +201,7 @@ impl Path {
         }
         if self.size < self.limit && now >= self.raise_at {
             self.ceiling = self.limit.saturating_add(1);
-            self.raise_at = now + RAISE;
+            self.raise_at = now + RAISE_INTERVAL;
         }
         self.asked = self.next_sizes();
         self.answered = 0;
@@ -227,7 +227,7 @@ impl Path {
             return self.meter.on_answer(sent);
         }
         let took = now.saturating_sub(sent);
-        if size > self.limit || took > STALE {
+        if size > self.limit || took > MAX_REPLY_AGE {
             return;
         }
         let is_first = self.round_trip.is_zero();
@@ -245,7 +245,7 @@ impl Path {
     }
 
     /// Records that a frame arrived from the peer. If the peer was unreachable, it is probed again immediately.
-    pub(crate) fn on_heard(&mut self, now: Moment) {
+    pub(crate) fn on_frame_received(&mut self, now: Moment) {
         if self.is_alive == Some(false) && self.asked.is_empty() {
             self.due = self.due.min(now);
         }
@@ -255,7 +255,7 @@ impl Path {
     pub(crate) fn on_sent(&mut self, now: Moment) {
         let was_busy = mem::replace(&mut self.is_busy, true);
         if !was_busy && self.asked.is_empty() && self.is_alive == Some(true) {
-            self.due = self.due.min(now + BUSY);
+            self.due = self.due.min(now + BUSY_INTERVAL);
         }
     }
 
@@ -283,7 +283,7 @@ impl Path {
             return;
         }
         self.found = Some(self.size);
-        self.due = now + if mem::take(&mut self.is_busy) { BUSY } else { IDLE };
+        self.due = now + if mem::take(&mut self.is_busy) { BUSY_INTERVAL } else { IDLE_INTERVAL };
     }
 
     /// Handles a round without any reply. Either the path MTU has shrunk or the peer is unreachable.
@@ -295,7 +295,7 @@ impl Path {
         self.size = self.size.min(BASE);
         self.ceiling = self.limit.saturating_add(1);
         self.due = now;
-        if let Some(more) = self.lost.checked_sub(LOST) {
+        if let Some(more) = self.lost.checked_sub(MAX_LOST_ROUNDS) {
             self.is_alive = Some(false);
             self.due += Duration::from_secs(1 << more.min(3));
         }
@@ -330,7 +330,7 @@ mod tests {
     const STEP: Duration = Duration::from_millis(5);
 
     /// A simulated path that carries datagrams up to a size, and answers after a delay.
-    struct Way {
+    struct SimulatedPath {
         path: Path,
         now: Moment,
         passes: u16,
@@ -339,10 +339,10 @@ mod tests {
         probes: usize,
     }
 
-    impl Way {
-        fn new(passes: u16, delay: Duration) -> Way {
+    impl SimulatedPath {
+        fn new(passes: u16, delay: Duration) -> SimulatedPath {
             let path = Path::new(LIMIT, Moment::ZERO);
-            Way { path, now: Moment::ZERO, passes, delay, answers: Vec::new(), probes: 0 }
+            SimulatedPath { path, now: Moment::ZERO, passes, delay, answers: Vec::new(), probes: 0 }
         }
 
         /// Runs until the condition holds, and returns the elapsed time.
@@ -373,11 +373,11 @@ mod tests {
 
     #[test]
     fn the_size_is_found_in_a_round_trip_or_in_a_few_rounds() {
-        let mut way = Way::new(LIMIT, STEP);
+        let mut way = SimulatedPath::new(LIMIT, STEP);
         assert!(way.run_until(|path| path.found() == Some(LIMIT)) <= STEP * 3);
         assert!(way.probes <= 3);
         for passes in [SMALLEST, 900, BASE, 1272, 1400, 1471] {
-            let mut way = Way::new(passes, STEP);
+            let mut way = SimulatedPath::new(passes, STEP);
             let took = way.run_until(|path| path.found().is_some());
             let found = way.path.found().unwrap_or_default();
             assert!(found <= passes && found + PRECISION >= passes, "{found} for {passes}");
@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     fn a_busy_path_that_shrinks_is_usable_within_a_second_and_grows_again() {
-        let mut way = Way::new(LIMIT, STEP);
+        let mut way = SimulatedPath::new(LIMIT, STEP);
         way.run_until(|path| path.found() == Some(LIMIT));
         way.path.on_sent(way.now);
         way.passes = 1272;
@@ -395,31 +395,31 @@ mod tests {
         way.run_until(|path| path.found().is_some_and(|size| (1265..=1272).contains(&size)));
         assert_eq!(way.path.is_alive(), Some(true), "the peer must stay reachable");
         way.passes = LIMIT;
-        assert!(way.run_until(|path| path.found() == Some(LIMIT)) <= RAISE + IDLE);
+        assert!(way.run_until(|path| path.found() == Some(LIMIT)) <= RAISE_INTERVAL + IDLE_INTERVAL);
     }
 
     #[test]
-    fn a_peer_is_silent_after_a_while_and_alive_at_once() {
+    fn a_peer_goes_down_after_a_delay_and_recovers_immediately() {
         for delay in [STEP, Duration::from_millis(400)] {
-            let mut way = Way::new(LIMIT, delay);
+            let mut way = SimulatedPath::new(LIMIT, delay);
             way.run_until(|path| path.is_alive() == Some(true));
             way.run_until(|path| path.found() == Some(LIMIT));
             way.path.on_sent(way.now);
             let passes = mem::replace(&mut way.passes, 0);
             let took = way.run_until(|path| path.is_alive() == Some(false));
-            assert!(took <= BUSY + delay * 16 + ROUND[0] * 5, "{took:?} with {delay:?}");
+            assert!(took <= BUSY_INTERVAL + delay * 16 + ROUND[0] * 5, "{took:?} with {delay:?}");
             way.passes = passes;
-            way.path.on_heard(way.now);
+            way.path.on_frame_received(way.now);
             assert!(way.run_until(|path| path.is_alive() == Some(true)) <= delay + STEP * 2);
         }
     }
 
     #[test]
     fn a_quiet_path_costs_a_probe_in_25_seconds() {
-        let mut way = Way::new(LIMIT, STEP);
+        let mut way = SimulatedPath::new(LIMIT, STEP);
         way.run_until(|path| path.found() == Some(LIMIT));
         let before = way.probes;
-        let end = way.now + IDLE * 10;
+        let end = way.now + IDLE_INTERVAL * 10;
         while way.now < end {
             way.step();
         }
@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn a_link_that_refuses_datagrams_gets_smaller_ones() {
-        let mut way = Way::new(LIMIT, STEP);
+        let mut way = SimulatedPath::new(LIMIT, STEP);
         way.run_until(|path| path.found() == Some(LIMIT));
         way.passes = 1300;
         way.path.on_refused(way.now);

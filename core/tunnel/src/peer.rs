@@ -9,28 +9,28 @@ use tartan_handshake::DirectionKeys;
 use tartan_model::{Cipher, Mtu, NodeId};
 use tartan_probe::EchoKind;
 
-use crate::cut::Outgoing;
 use crate::fragment;
 use crate::frame::{HEADER, Header, Kind, Label};
 use crate::location::Location;
+use crate::next_hop::{RelayPath, Way};
 use crate::path::Path;
 use crate::probe::{self, Probe};
 use crate::seal::{Opener, Sealer, first_counter};
-use crate::train::{MAX_BYTES, Train, Wire};
-use crate::way::{Detour, Way};
+use crate::segmentation::Outgoing;
+use crate::send_batch::{MAX_BYTES, SendBatch, Wire};
 use crate::{DropReason, Event, Moment, Settings, TunnelPeer};
 
 /// The delay between the first probes to successive peers, so that thousands of peers are not probed at once.
-const SPREAD: Duration = Duration::from_micros(100);
+const FIRST_PROBE_SPACING: Duration = Duration::from_micros(100);
 
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
     /// The direct path to the peer.
     pub(crate) path: Path,
     /// The relayed path, while it is in use.
-    detour: Option<Detour>,
+    detour: Option<RelayPath>,
     /// The candidate relays through which the peer was last probed.
-    asked: Vec<Detour>,
+    asked: Vec<RelayPath>,
     /// The earliest time at which to look for a relay because the straight path is lossy.
     relay_search_at: Moment,
     /// The deadline under which the peer is registered in the engine's timers.
@@ -74,7 +74,7 @@ impl Peer {
         position: usize,
         now: Moment,
     ) -> Peer {
-        let start = now + SPREAD * u32::try_from(position).unwrap_or(u32::MAX);
+        let start = now + FIRST_PROBE_SPACING * u32::try_from(position).unwrap_or(u32::MAX);
         Peer {
             id,
             path: Path::new(datagram_limit(settings.mtu, config.address), start),
@@ -134,8 +134,8 @@ impl Peer {
     }
 
     /// Returns true if the peer can act as a relay for this node.
-    pub(crate) fn passes_on(&self) -> bool {
-        self.unreachable.is_some() && self.path.is_alive() == Some(true) && self.is_straight_good()
+    pub(crate) fn can_act_as_relay(&self) -> bool {
+        self.unreachable.is_some() && self.path.is_alive() == Some(true) && self.is_direct_path_good()
     }
 
     /// Returns true if neither this peer nor `other` has published that it cannot reach the other.
@@ -171,7 +171,7 @@ impl Peer {
         &mut self,
         packet: &Outgoing<'_>,
         way: &Way,
-        train: &mut Train,
+        train: &mut SendBatch,
         now: Moment,
         wire: &mut Wire<'_>,
     ) -> Result<(), DropReason> {
@@ -180,8 +180,8 @@ impl Peer {
         let (overhead, queue) = (way.overhead() + sealer.overhead(), sealer.queue());
         let room = size.saturating_sub(overhead);
         let segments = packet.segments(room).ok_or(DropReason::Malformed)?;
-        let ([kind, part_kind], has_open_checksum) = (packet.kinds(), packet.has_open_checksum);
-        let label = Label { kind, queue, has_open_checksum, continues: false };
+        let ([kind, part_kind], has_partial_checksum) = (packet.kinds(), packet.has_partial_checksum);
+        let label = Label { kind, queue, has_partial_checksum, continues: false };
         let mut number = 0;
         while let Some(length) = segments.length(number) {
             if length <= room {
@@ -283,7 +283,7 @@ impl Peer {
         let mut datagram = vec![0; length.max(way.overhead() + sealer.overhead() + probe::LENGTH)];
         let frame = way.begin(&mut datagram, queue);
         *frame.get_mut(HEADER..)?.first_chunk_mut()? = probe.encode();
-        let label = Label { kind: Kind::Probe, queue, has_open_checksum: false, continues: false };
+        let label = Label { kind: Kind::Probe, queue, has_partial_checksum: false, continues: false };
         sealer.close(frame, label);
         Some(datagram)
     }

@@ -192,7 +192,7 @@ mod tests {
 
     fn sealed(sealer: &mut Sealer) -> Vec<u8> {
         let mut frame = [&[0; HEADER][..], TEXT, &[0; TAG]].concat();
-        let label = Label { kind: Kind::Ip, queue: 0, has_open_checksum: false, continues: false };
+        let label = Label { kind: Kind::Ip, queue: 0, has_partial_checksum: false, continues: false };
         sealer.close(&mut frame, label);
         frame
     }
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_go_on_where_an_earlier_sender_with_the_same_keys_cannot_have_been() {
+    fn a_restarted_sender_does_not_reuse_counters() {
         let start = Moment::from_secs(1000);
         let mut sealer = Sealer::new(Some(keys()), Cipher::Aes256Gcm, [1, 2], first_counter(3, start));
         let frames: Vec<_> = (0..1000).map(|_| sealed(&mut sealer)).collect();

@@ -52,7 +52,7 @@ mod tests {
     const WINDOW: u64 = SLEEVE_WINDOW as u64;
 
     #[test]
-    fn a_frame_counts_until_it_is_as_old_as_the_window_is_large() {
+    fn frames_older_than_the_window_are_rejected() {
         for newest in [WINDOW, 10 * WINDOW + 63, 1 << 50] {
             let mut window = ReplayWindow::default();
             assert!(window.accept(newest));
@@ -64,7 +64,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_frame_counts_once(steps in prop::collection::vec((any::<bool>(), 0..3 * WINDOW), 1..200)) {
+        fn each_frame_is_accepted_once(steps in prop::collection::vec((any::<bool>(), 0..3 * WINDOW), 1..200)) {
             let (mut window, mut newest) = (ReplayWindow::default(), 1 << 40);
             let mut seen = BTreeSet::from([newest]);
             prop_assert!(window.accept(newest));

@@ -48,38 +48,38 @@ impl Failure {
 
 /// The quotas for a pod's open calls: their number, and the size of their messages.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub(crate) struct CallQuotas {
     calls: Quota,
     bytes: Quota,
 }
 
 /// The quota that one call holds. It is released when the call ends.
-pub(crate) struct Share {
+pub(crate) struct CallClaim {
     _call: Claim,
     bytes: Claim,
 }
 
-impl Default for Load {
-    fn default() -> Load {
-        Load { calls: Quota::new(CALLS), bytes: Quota::new(BYTES) }
+impl Default for CallQuotas {
+    fn default() -> CallQuotas {
+        CallQuotas { calls: Quota::new(CALLS), bytes: Quota::new(BYTES) }
     }
 }
 
-impl Load {
+impl CallQuotas {
     /// Returns the quotas for another pod, which share the node-wide limits with these.
-    pub(crate) fn sibling(&self) -> Load {
-        Load { calls: self.calls.sibling(), bytes: self.bytes.sibling() }
+    pub(crate) fn sibling(&self) -> CallQuotas {
+        CallQuotas { calls: self.calls.sibling(), bytes: self.bytes.sibling() }
     }
 
     /// Reserves quota for a new call. Fails if too many calls are open.
-    pub(crate) fn begin(&self) -> Result<Share, Failure> {
+    pub(crate) fn begin(&self) -> Result<CallClaim, Failure> {
         // Use UNAVAILABLE because the overload is brief, and proxies retry only calls with that status.
         let call = self.calls.take_one().ok_or(Failure::Unavailable)?;
-        Ok(Share { _call: call, bytes: self.bytes.claim() })
+        Ok(CallClaim { _call: call, bytes: self.bytes.claim() })
     }
 }
 
-impl Share {
+impl CallClaim {
     /// Reads and decodes the proxy's request, charging its size to the quota.
     pub(crate) async fn read(&mut self, mut body: Incoming) -> Result<Check, Failure> {
         let mut bytes = Vec::new();

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_proxy_says_who_the_client_is() {
+    fn the_client_uri_comes_from_the_last_element() {
         let frontend = "spiffe://cluster.local/ns/shop/sa/frontend";
         for header in [
             format!("URI={frontend}"),

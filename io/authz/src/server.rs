@@ -18,7 +18,7 @@ use tokio::net::{UnixListener as AsyncListener, UnixStream};
 use tokio::task::JoinSet;
 use tracing::debug;
 
-use crate::call::{Body, Failure, Load, MAX_CALLS, response};
+use crate::call::{Body, CallQuotas, Failure, MAX_CALLS, response};
 use crate::connection::{PacedSocket, Streams};
 use crate::quota::{Limit, Quota};
 use crate::reply::answer;
@@ -34,7 +34,7 @@ const WINDOW: u32 = 65_535;
 /// The path of the only supported gRPC method.
 const CHECK: &str = "/envoy.service.auth.v3.Authorization/Check";
 /// How long to wait before retrying after `accept` fails.
-const REST: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The thread that serves proxies. Dropping the server stops the thread and closes all its sockets.
 pub struct Server {
@@ -48,7 +48,7 @@ pub struct Server {
 struct Quotas {
     connections: Quota,
     streams: Quota,
-    load: Load,
+    load: CallQuotas,
 }
 
 /// The tasks of each pod: one that accepts connections, and one for each connection.
@@ -79,7 +79,7 @@ impl Server {
         let quotas = Quotas {
             connections: Quota::new(CONNECTIONS),
             streams: Quota::new(STREAMS),
-            load: Load::default(),
+            load: CallQuotas::default(),
         };
         Ok(Server { runtime: Runtime::start("authorizer")?, judge, pods: Arc::default(), quotas })
     }
@@ -133,7 +133,7 @@ async fn accept(listener: AsyncListener, pod: Arc<Pod>, pods: Arc<Pods>) {
             Ok((stream, _)) => pods.serve(pod.number, connection(stream, pod.clone())),
             Err(error) => {
                 debug!(%error, "cannot accept a connection from a proxy");
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }

@@ -23,9 +23,9 @@ const INVALID_ARGUMENT: &str = "3";
 const RESOURCE_EXHAUSTED: &str = "8";
 const UNIMPLEMENTED: &str = "12";
 
-struct By<F>(F);
+struct FnAuthorizer<F>(F);
 
-impl<F: Fn(u64, Check, Reply) + Send + Sync + 'static> Judge for By<F> {
+impl<F: Fn(u64, Check, Reply) + Send + Sync + 'static> Judge for FnAuthorizer<F> {
     fn judge(&self, pod: u64, check: Check, reply: Reply) {
         (self.0)(pod, check, reply);
     }
@@ -39,7 +39,7 @@ struct Pods {
 
 impl Pods {
     fn new(judge: impl Fn(u64, Check, Reply) + Send + Sync + 'static) -> Pods {
-        let server = Server::start(Arc::new(By(judge))).unwrap();
+        let server = Server::start(Arc::new(FnAuthorizer(judge))).unwrap();
         let pods = Pods { server, folder: TempDir::new().unwrap() };
         pods.open(1);
         pods
@@ -59,7 +59,7 @@ impl Pods {
 }
 
 #[test]
-fn the_judge_learns_what_envoy_says_and_envoy_which_rule_decides() {
+fn checks_are_decoded_and_responses_name_the_deciding_rule() {
     let told = Arc::new(Mutex::new(Vec::new()));
     let heard = told.clone();
     let pods = Pods::new(move |pod, check: Check, reply| {
@@ -96,7 +96,7 @@ fn the_judge_learns_what_envoy_says_and_envoy_which_rule_decides() {
 }
 
 #[test]
-fn what_cannot_be_judged_is_an_error_and_no_denial() {
+fn failures_are_errors_and_not_denials() {
     let pods = Pods::new(|_, check: Check, reply| match check.principal.as_str() {
         "dropped" => drop(reply),
         _ => reply.send(Answer::Unavailable),
@@ -118,7 +118,7 @@ fn what_cannot_be_judged_is_an_error_and_no_denial() {
 }
 
 #[test]
-fn an_answer_from_elsewhere_can_go_on_with_the_servers_thread() {
+fn a_reply_can_resume_on_the_server_thread() {
     let pods = Pods::new(|_, _, reply| {
         thread::spawn(|| {
             reply.resume(|reply| {
@@ -131,7 +131,7 @@ fn an_answer_from_elsewhere_can_go_on_with_the_servers_thread() {
 }
 
 #[test]
-fn a_pod_that_is_closed_has_no_connection_left() {
+fn closing_a_pod_closes_its_connections() {
     let pods = Pods::new(|_, _, reply| reply.send(Answer::Allow(String::new())));
     pods.open(2);
     let (mut one, mut other) = (pods.proxy(1), pods.proxy(2));
@@ -146,7 +146,7 @@ fn a_pod_that_is_closed_has_no_connection_left() {
 }
 
 #[test]
-fn a_connection_outlives_calls_that_were_given_up_while_the_thread_was_busy() {
+fn a_connection_survives_calls_canceled_while_the_thread_is_busy() {
     let (begun, begins) = mpsc::channel();
     let gate = Arc::new(Mutex::new(()));
     let passed = gate.clone();
@@ -182,7 +182,7 @@ fn a_connection_outlives_calls_that_were_given_up_while_the_thread_was_busy() {
 }
 
 #[test]
-fn a_pod_has_so_many_connections_and_open_calls_and_no_more() {
+fn connections_and_open_calls_are_limited_per_pod() {
     let open = Arc::new(Mutex::new(Vec::new()));
     let kept = open.clone();
     let pods = Pods::new(move |pod, _, reply| match pod {

@@ -19,7 +19,7 @@ const SOURCE_PORTS: RangeInclusive<u16> = 49152..=u16::MAX;
 /// cannot forge them.
 const TTL: i32 = 255;
 /// The size of the receive buffer. The longest BFD packet has 52 bytes, with authentication.
-const LONGEST: usize = 64;
+const BUFFER_SIZE: usize = 64;
 /// Maximum number of datagrams that one call of `receive` reads.
 const BATCH: usize = 512;
 
@@ -87,7 +87,7 @@ impl BfdSocket {
 
 /// Receives a datagram. Returns `None` if its TTL shows that a router forwarded it.
 fn receive(socket: &UdpSocket) -> nix::Result<Option<(IpAddr, Vec<u8>)>> {
-    let mut buffer = [0; LONGEST];
+    let mut buffer = [0; BUFFER_SIZE];
     let mut parts = [IoSliceMut::new(&mut buffer)];
     let mut control = cmsg_space!(i32);
     let control = Some(control.as_mut_slice());

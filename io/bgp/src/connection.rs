@@ -10,7 +10,7 @@ const CHUNK: usize = 1 << 16;
 const MAX_UNSENT: usize = 64 << 20;
 /// How long a peer may read none of the queued data (the send hold timer, RFC 9687). Such a peer can still send keepalives, so
 /// the normal hold timer would not expire.
-const SEND_TIME: Duration = Duration::from_secs(480);
+const SEND_HOLD_TIME: Duration = Duration::from_secs(480);
 
 /// A TCP connection with its send queue.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Connection {
     }
 
     fn is_stuck(&self, now: Duration) -> bool {
-        now > self.taken_at + SEND_TIME
+        now > self.taken_at + SEND_HOLD_TIME
     }
 
     /// Sends bytes, and queues those that the socket does not accept yet.
@@ -119,7 +119,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn a_peer_that_takes_nothing_is_given_up() {
+    fn a_peer_that_stops_reading_is_disconnected() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         stream.set_nonblocking(true).unwrap();

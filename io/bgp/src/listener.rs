@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_are_marked_as_those_of_a_routing_protocol() {
+    fn sockets_use_the_dscp_for_routing_protocols() {
         let socket = |address: &str| socket_for(address.parse().unwrap()).unwrap();
         assert_eq!(getsockopt(&socket("127.0.0.1:0"), sockopt::Ipv4Tos), Ok(ROUTING));
         assert_eq!(getsockopt(&socket("[::1]:0"), sockopt::Ipv6TClass), Ok(ROUTING));

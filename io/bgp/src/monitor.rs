@@ -167,26 +167,26 @@ impl<F: Fn(IpAddr, Option<Failure>)> Worker<F> {
             monitor.receive(from, &datagram, now);
         }
         questions.retain(|(peer, stream)| {
-            let answer = answer_to(stream);
-            if matches!(answer, Answer::Accepted | Answer::Refused) {
-                monitor.kernel_answered(*peer, answer == Answer::Accepted, now);
+            let answer = probe_outcome(stream);
+            if matches!(answer, ProbeOutcome::Accepted | ProbeOutcome::Refused) {
+                monitor.kernel_answered(*peer, answer == ProbeOutcome::Accepted, now);
             }
-            answer == Answer::Pending
+            answer == ProbeOutcome::Pending
         });
         monitor.tick(now);
         for output in monitor.take_outputs() {
             match output {
                 MonitorOutput::Send(peer, datagram) => self.send(peer, &datagram),
-                MonitorOutput::AskKernel(peer) => self.ask(peer),
+                MonitorOutput::ProbeKernel(peer) => self.ask(peer),
                 MonitorOutput::Up(peer) => {
                     debug!("BFD is up with {peer}");
-                    self.forget_questions(peer);
+                    self.cancel_probes(peer);
                     (self.report)(peer, None);
                 }
                 MonitorOutput::Failed(peer, failure) => {
                     // The speaker logs the end of the session.
                     debug!("BGP peer {peer} no longer responds");
-                    self.forget_questions(peer);
+                    self.cancel_probes(peer);
                     (self.report)(peer, Some(failure));
                 }
             }
@@ -230,7 +230,7 @@ impl<F: Fn(IpAddr, Option<Failure>)> Worker<F> {
 
     /// Sends a new TCP probe to a peer's kernel, and abandons the previous one.
     fn ask(&mut self, peer: IpAddr) {
-        self.forget_questions(peer);
+        self.cancel_probes(peer);
         let from = self.socket_for(peer).map(BfdSocket::address);
         // If the peer has a password, send both a signed and an unsigned probe. Its kernel answers only the signed one if a
         // process listens, and only the unsigned one otherwise (tcp_v4_send_reset in net/ipv4/tcp_ipv4.c).
@@ -242,14 +242,14 @@ impl<F: Fn(IpAddr, Option<Failure>)> Worker<F> {
         }
     }
 
-    fn forget_questions(&mut self, peer: IpAddr) {
+    fn cancel_probes(&mut self, peer: IpAddr) {
         self.questions.retain(|(other, _)| *other != peer);
     }
 }
 
 /// The outcome of a TCP probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answer {
+enum ProbeOutcome {
     /// The probe has not been answered yet.
     Pending,
     /// The connection was accepted, so a process listens.
@@ -260,11 +260,11 @@ enum Answer {
     Failed,
 }
 
-fn answer_to(question: &TcpStream) -> Answer {
+fn probe_outcome(question: &TcpStream) -> ProbeOutcome {
     match question.take_error() {
-        Ok(None) if question.peer_addr().is_ok() => Answer::Accepted,
-        Ok(None) => Answer::Pending,
-        Ok(Some(error)) if error.kind() == ErrorKind::ConnectionRefused => Answer::Refused,
-        _ => Answer::Failed,
+        Ok(None) if question.peer_addr().is_ok() => ProbeOutcome::Accepted,
+        Ok(None) => ProbeOutcome::Pending,
+        Ok(Some(error)) if error.kind() == ErrorKind::ConnectionRefused => ProbeOutcome::Refused,
+        _ => ProbeOutcome::Failed,
     }
 }

@@ -200,7 +200,7 @@ impl<F: FnMut(Report)> Worker<F> {
                     Command::Plan { peers, answer } => drop(answer.send(self.speaker.plan(&peers))),
                     Command::Stop { keeps_routes } => {
                         self.speaker.stop(keeps_routes, now);
-                        self.carry_out();
+                        self.process_outputs();
                         return self.log.write(now);
                     }
                 }
@@ -210,7 +210,7 @@ impl<F: FnMut(Report)> Worker<F> {
             if self.speaker.deadline().is_some_and(|at| at <= now) {
                 self.speaker.tick(now);
             }
-            self.carry_out();
+            self.process_outputs();
         }
     }
 
@@ -359,7 +359,7 @@ impl<F: FnMut(Report)> Worker<F> {
     }
 
     /// Executes the speaker's outputs until there are none left.
-    fn carry_out(&mut self) {
+    fn process_outputs(&mut self) {
         let mut routes = Routes::new();
         let mut is_settled = false;
         loop {

@@ -11,7 +11,7 @@ use tartan_model::Names;
 use tracing::{debug, info};
 
 /// How long further changes are collected after a batch was logged.
-const PAUSE: Duration = Duration::from_secs(5);
+const BATCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Session changes that have not been logged yet. The first one is logged immediately. Times count from the start of the
 /// speaker.
@@ -56,7 +56,7 @@ impl SessionLog {
 
     /// Logs all pending changes now.
     pub(crate) fn write(&mut self, now: Duration) {
-        self.next = now + PAUSE;
+        self.next = now + BATCH_INTERVAL;
         for line in self.take_lines() {
             info!("{line}");
         }
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(log.deadline(), None);
         log.note(change(2, Some("no answer")), start);
         log.poll(start);
-        assert_eq!(log.deadline(), Some(start + PAUSE));
+        assert_eq!(log.deadline(), Some(start + BATCH_INTERVAL));
         log.note(change(2, None), start);
         assert_eq!(log.changes.len(), 1, "the end is logged");
     }

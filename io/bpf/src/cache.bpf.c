@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
 //
 // The programs of the flow cache: one for the ingress and one for the egress of each kind of link.
-// docs/decisions/0035-flow-cache-repeats-the-kernel.md explains the design.
+// docs/decisions/0035-fast-path-flow-cache.md explains the design.
 //
 // This file is compiled twice. With WITH_GUARD, the program for a pod's ingress also runs the anti-spoofing checks (guard.h), which
 // needs Linux 6.4.

@@ -43,7 +43,7 @@ const AT_INPUT: [(&str, i32); 2] =
     [("node_ipv4", libbpf_rs::NFPROTO_IPV4), ("node_ipv6", libbpf_rs::NFPROTO_IPV6)];
 /// Number of priorities to try at the netfilter hook. The kernel allows one program per priority, and a new agent attaches its
 /// programs before it removes the previous agent's.
-const PRIORITIES: i32 = 8;
+const MAX_HOOK_PRIORITIES: i32 = 8;
 
 /// An error that prevents the use of BPF programs.
 #[derive(Debug, Error)]
@@ -60,9 +60,7 @@ pub enum BpfError {
     #[error(
         "there is no BPF file system at {folder}; mount one there (`mount -t bpf bpf DIR`), or remove `bpf_dir` from the configuration"
     )]
-    NotMounted {
-        folder: PathBuf,
-    },
+    NotMounted { folder: PathBuf },
     /// The agent runs in a container or a private mount namespace, so its pins would disappear when that exits.
     #[error(
         "BPF programs would be unloaded when this agent's container or mount namespace exits; run the agent on the \
@@ -252,7 +250,7 @@ fn attach_at_input(object: &Object) -> Result<Vec<(&'static str, Link)>, BpfErro
 /// Attaches a program to the netfilter `input` hook at the first free priority.
 fn attach_to_hook(program: &ProgramMut<'_>, family: i32) -> Result<Link, BpfError> {
     let mut last = None;
-    for offset in 0..PRIORITIES {
+    for offset in 0..MAX_HOOK_PRIORITIES {
         let options = NetfilterOpts {
             protocol_family: family,
             hooknum: libbpf_rs::NF_INET_LOCAL_IN,

@@ -39,7 +39,7 @@ impl Pins {
     /// Returns true if [`Pins::remove`] has anything to remove.
     pub fn is_kept(&self) -> bool {
         self.folders().any(|folder| pins_in(folder).next().is_some())
-            || self.own.is_dir() && !self.has_mount_of_host()
+            || self.own.is_dir() && !self.is_mounted_from_host()
     }
 
     /// Removes all pins, which detaches the programs from the netfilter hook, and removes the directories and mounts that
@@ -53,7 +53,7 @@ impl Pins {
         if self.folder != self.own && is_bpf(&self.folder) {
             let _ = fs::remove_dir(&self.folder);
         }
-        if self.has_mount_of_host() {
+        if self.is_mounted_from_host() {
             return Ok(());
         }
         if is_bpf(&self.own) {
@@ -85,7 +85,7 @@ impl Pins {
             }
             return fs::DirBuilder::new().mode(0o700).create(&self.folder).map_err(refused);
         }
-        if !outlives_us() {
+        if !mounts_outlive_process() {
             return Err(BpfError::Private);
         }
         fs::create_dir_all(&self.folder).map_err(refused)?;
@@ -95,7 +95,7 @@ impl Pins {
     }
 
     /// Returns true if the default directory is a BPF file system that was mounted into this container from the host.
-    fn has_mount_of_host(&self) -> bool {
+    fn is_mounted_from_host(&self) -> bool {
         is_bpf(&self.own) && is_in_container()
     }
 
@@ -123,7 +123,7 @@ fn is_ours(name: &OsStr) -> bool {
 /// Returns true if mounts made by this process outlive it. They do not in a container, under `ip netns exec`, or in a service
 /// with private mounts, although the node's network remains. Compares mount IDs with those of PID 1, because mount IDs are
 /// unique across namespaces (proc_pid_mountinfo(5)).
-fn outlives_us() -> bool {
+fn mounts_outlive_process() -> bool {
     let first_mount = |process: &str| {
         let mounts = fs::read_to_string(format!("/proc/{process}/mountinfo")).ok()?;
         mounts.split(' ').next().map(str::to_owned)
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pins_of_others_are_told_from_ours() {
+    fn only_our_pin_names_are_recognized() {
         let is = |name: &str| is_ours(OsStr::new(name));
         assert!(is("node_ipv4-17") && is("node_ipv6-4294967295") && is("denied"));
         assert!(!is("node_ipv4") && !is("cilium_host-1") && !is("node_ipv4-x") && !is("tc"));

@@ -18,11 +18,11 @@ use tokio::time::timeout;
 use crate::request::{EngineError, broken, refused, request};
 
 /// Timeout for the start of a response. A daemon that is starting accepts connections long before it responds.
-const BEGINNING: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time that one response stays open, in seconds.
-const SPAN: u64 = 2;
+const REQUEST_SPAN_SECONDS: u64 = 2;
 /// How long [`Events::next`] waits for an event.
-const QUIET: Duration = Duration::from_millis(500);
+const EVENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of an event or of an error response, in bytes.
 const MAX_EVENT: usize = 1 << 20;
 
@@ -54,7 +54,7 @@ impl Events {
     /// Waits for the next event. Returns `Continue(None)` on timeout, and `Break` if the engine has closed the connection.
     pub(crate) async fn next(&mut self, path: &str) -> Result<ControlFlow<(), Option<Value>>, EngineError> {
         while self.ready.is_empty() {
-            let Ok(frame) = timeout(QUIET, self.body.frame()).await else {
+            let Ok(frame) = timeout(EVENT_TIMEOUT, self.body.frame()).await else {
                 return Ok(ControlFlow::Continue(None));
             };
             let Some(frame) = frame else {
@@ -88,13 +88,13 @@ async fn ask(
     since: Option<u64>,
 ) -> Result<(Incoming, u64), EngineError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let until = now + SPAN;
+    let until = now + REQUEST_SPAN_SECONDS;
     // Given `until` without `since`, Docker also sends all past events that it has stored (moby, `daemon/events/events.go`). It
     // rejects a `since` later than `until`, which could happen if the clock was set back.
     let since = since.unwrap_or(now).min(now);
     let mark = if path.contains('?') { '&' } else { '?' };
     let request = request(Method::GET, &format!("{path}{mark}since={since}&until={until}"), None)?;
-    let begun = timeout(BEGINNING, sender.send_request(request)).await;
+    let begun = timeout(RESPONSE_TIMEOUT, sender.send_request(request)).await;
     let answer = begun.map_err(|late| broken(path, late))?.map_err(|error| broken(path, error))?;
     let (head, body) = answer.into_parts();
     if head.status.is_success() {
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_taken_when_they_are_whole() {
+    fn only_complete_values_are_taken() {
         let mut bytes = b"{\"a\": 1}\n{\"a\": 2} {\"a\"".to_vec();
         assert_eq!(take_values(&mut bytes).unwrap(), [json!({"a": 1}), json!({"a": 2})]);
         assert!(take_values(&mut bytes).unwrap().is_empty());

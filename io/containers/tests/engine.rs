@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tartan_containers::{Engine, EngineError};
 use tempfile::TempDir;
 
-const TIME: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts a mock engine that serves each connection by calling `answer` with the request line and the body.
 fn engine(answer: fn(&str, &str, UnixStream)) -> (Engine, TempDir) {
@@ -45,7 +45,7 @@ fn reply(mut stream: UnixStream, status: &str, body: &str) {
 }
 
 #[test]
-fn answers_and_refusals_are_told_apart() {
+fn responses_and_errors_are_distinguished() {
     let (engine, _folder) = engine(|line, body, stream| match line {
         "GET /networks/a HTTP/1.1" => reply(stream, "200 OK", r#"{"Name": "a"}"#),
         "POST /networks/create HTTP/1.1" => reply(stream, "201 Created", body),
@@ -53,18 +53,18 @@ fn answers_and_refusals_are_told_apart() {
         "GET /half HTTP/1.1" => reply(stream, "200 OK", r#"{"Name": "#),
         _ => reply(stream, "404 Not Found", r#"{"message": "network b not found"}"#),
     });
-    assert_eq!(engine.get("/networks/a", TIME).unwrap(), json!({"Name": "a"}));
+    assert_eq!(engine.get("/networks/a", REQUEST_TIMEOUT).unwrap(), json!({"Name": "a"}));
     let network = json!({"Name": "a", "Driver": "tartan"});
-    assert_eq!(engine.post("/networks/create", &network, TIME).unwrap(), network);
-    assert_eq!(engine.delete("/networks/a", TIME).unwrap(), Value::Null);
-    let refused = engine.get("/networks/b", TIME).unwrap_err();
+    assert_eq!(engine.post("/networks/create", &network, REQUEST_TIMEOUT).unwrap(), network);
+    assert_eq!(engine.delete("/networks/a", REQUEST_TIMEOUT).unwrap(), Value::Null);
+    let refused = engine.get("/networks/b", REQUEST_TIMEOUT).unwrap_err();
     assert!(matches!(refused, EngineError::Refused { status: 404, .. }), "{refused:?}");
     assert_eq!(refused.to_string(), "request /networks/b failed: 404 network b not found");
-    assert!(matches!(engine.get("/half", TIME), Err(EngineError::Broken { .. })));
+    assert!(matches!(engine.get("/half", REQUEST_TIMEOUT), Err(EngineError::Broken { .. })));
 }
 
 #[test]
-fn an_engine_that_is_not_there_or_hangs_is_not_waited_for() {
+fn requests_to_an_absent_or_hung_engine_fail_promptly() {
     let (engine, folder) = engine(|_, _, stream| {
         // Keep the connection open until the test ends.
         std::mem::forget(stream);
@@ -72,14 +72,14 @@ fn an_engine_that_is_not_there_or_hangs_is_not_waited_for() {
     let start = Instant::now();
     let late = engine.get("/info", Duration::from_millis(200)).unwrap_err();
     assert!(matches!(late, EngineError::Broken { .. }), "{late:?}");
-    assert!(start.elapsed() < TIME);
+    assert!(start.elapsed() < REQUEST_TIMEOUT);
     let nowhere = folder.path().join("podman.sock");
-    let absent = Engine::new(&nowhere).get("/info", TIME).unwrap_err();
+    let absent = Engine::new(&nowhere).get("/info", REQUEST_TIMEOUT).unwrap_err();
     assert!(matches!(absent, EngineError::Absent { socket } if socket == nowhere));
 }
 
 #[test]
-fn events_come_one_by_one_and_the_follower_may_ask_meanwhile() {
+fn events_arrive_singly_and_the_callback_can_send_requests() {
     let (engine, _folder) = engine(|line, _, mut stream| {
         if !line.starts_with("GET /events?since=") {
             return reply(stream, "200 OK", "7");
@@ -93,7 +93,7 @@ fn events_come_one_by_one_and_the_follower_may_ask_meanwhile() {
     });
     let mut seen = Vec::new();
     let followed = engine.follow("/events", |event| {
-        assert_eq!(engine.get("/info", TIME).unwrap(), json!(7));
+        assert_eq!(engine.get("/info", REQUEST_TIMEOUT).unwrap(), json!(7));
         seen.extend(event.map(|event| event["at"].clone()));
         ControlFlow::Continue(())
     });
@@ -110,7 +110,7 @@ fn events_come_one_by_one_and_the_follower_may_ask_meanwhile() {
 
 /// Responses must be short-lived, because an engine that is shutting down waits for open responses.
 #[test]
-fn events_go_on_in_the_next_answer_on_the_same_connection() {
+fn events_continue_in_the_next_response_on_the_same_connection() {
     /// Returns the `since` and `until` parameters of a request line as a JSON object.
     fn times(line: &str) -> String {
         let (_, times) = line.trim_end().trim_end_matches(" HTTP/1.1").split_once("&since=").unwrap();

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::relay::{self, Transport};
 use crate::resolvers::{Upstream, preceded_by};
 use crate::zone::{Found, Lookup};
-use crate::{Client, Directory, NotNow};
+use crate::{Client, Directory, LookupUnavailable};
 
 /// The longest UDP reply to a client without EDNS (RFC 1035, section 4.2.1).
 const MAX_PLAIN: u16 = 512;
@@ -24,7 +24,7 @@ const ENCODED_ZONE: &[u8] = b"\x06tartan\x00";
 /// How long a lookup in the directory may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a directory lookup of a name that is probably external, so that relaying its query is not delayed long.
-const GUESS_TIMEOUT: Duration = Duration::from_millis(250);
+const EXTERNAL_NAME_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Produces the reply to each query, from the directory or from an upstream resolver.
 pub(crate) struct Answers {
@@ -89,12 +89,12 @@ impl Answers {
 
     async fn find(&self, lookup: Lookup, request: &Request) -> Found {
         let (directory, client, fallback) = (self.directory.clone(), request.address, lookup.fallback());
-        let limit = if lookup.is_guess() { GUESS_TIMEOUT } else { LOOKUP_TIMEOUT };
+        let limit = if lookup.is_probably_external() { EXTERNAL_NAME_TIMEOUT } else { LOOKUP_TIMEOUT };
         let mut task = spawn_blocking(move || lookup.find(&*directory, client));
         let found = timeout(limit, &mut task).await;
         // After a timeout, remove the lookup from the queue if it has not started yet.
         task.abort();
-        found.ok().and_then(Result::ok).unwrap_or(Err(NotNow)).unwrap_or(fallback)
+        found.ok().and_then(Result::ok).unwrap_or(Err(LookupUnavailable)).unwrap_or(fallback)
     }
 
     /// Relays the query to each resolver in turn, and returns the first reply that is not a failure. Returns a failure reply if

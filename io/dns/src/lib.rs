@@ -37,7 +37,7 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Maximum number of threads for blocking [`Directory`] lookups. Further queries wait for a free thread.
-const BLOCKING: usize = 16;
+const MAX_LOOKUP_THREADS: usize = 16;
 
 /// The kind of a client, which decides what it may look up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,23 +87,24 @@ pub trait Directory: Send + Sync + 'static {
     /// `name` does not include the zone. May block for up to a second.
     ///
     /// # Errors
-    /// Returns [`NotNow`] if the answer is temporarily unknown.
-    fn addresses(&self, name: &str, client: IpAddr, health: Health) -> Result<Vec<IpAddr>, NotNow>;
+    /// Returns [`LookupUnavailable`] if the answer is temporarily unknown.
+    fn addresses(&self, name: &str, client: IpAddr, health: Health)
+    -> Result<Vec<IpAddr>, LookupUnavailable>;
 
     /// Returns the container that has an address. May block for a second.
     ///
     /// # Errors
-    /// Returns [`NotNow`] if the answer is temporarily unknown.
-    fn owner(&self, address: IpAddr, client: IpAddr) -> Result<Owner, NotNow>;
+    /// Returns [`LookupUnavailable`] if the answer is temporarily unknown.
+    fn owner(&self, address: IpAddr, client: IpAddr) -> Result<Owner, LookupUnavailable>;
 }
 
 /// The error when the directory is temporarily unable to answer a lookup (SERVFAIL).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NotNow;
+pub struct LookupUnavailable;
 
 /// An error from starting the DNS server.
 #[derive(Debug, Error)]
-pub enum NamesError {
+pub enum NameServerError {
     /// A socket cannot be bound to the address.
     #[error("cannot listen on {address}")]
     Bind {
@@ -173,7 +174,7 @@ impl NameServer {
     ///
     /// # Errors
     /// Fails if an address is not on this host.
-    pub fn start(listen: &[IpAddr], directory: Arc<dyn Directory>) -> Result<NameServer, NamesError> {
+    pub fn start(listen: &[IpAddr], directory: Arc<dyn Directory>) -> Result<NameServer, NameServerError> {
         NameServer::start_with(Settings::default(), listen, directory)
     }
 
@@ -186,17 +187,17 @@ impl NameServer {
         settings: Settings,
         listen: &[IpAddr],
         directory: Arc<dyn Directory>,
-    ) -> Result<NameServer, NamesError> {
+    ) -> Result<NameServer, NameServerError> {
         let runtime = Builder::new_current_thread()
             .enable_io()
             .enable_time()
-            .max_blocking_threads(BLOCKING)
+            .max_blocking_threads(MAX_LOOKUP_THREADS)
             .thread_name("name-lookup")
             .build()
-            .map_err(NamesError::Start)?;
+            .map_err(NameServerError::Start)?;
         let context = runtime.enter();
         let bind = |address: &IpAddr| {
-            Sockets::bind(*address).map_err(|source| NamesError::Bind { address: *address, source })
+            Sockets::bind(*address).map_err(|source| NameServerError::Bind { address: *address, source })
         };
         let sockets = listen.iter().map(bind).collect::<Result<Vec<_>, _>>()?;
         drop(context);
@@ -219,7 +220,8 @@ impl NameServer {
         };
         // Disable logging in this thread. hickory logs malformed queries, so a container could otherwise fill the disk.
         let run = move || with_default(&Dispatch::none(), run);
-        let thread = thread::Builder::new().name("names".into()).spawn(run).map_err(NamesError::Start)?;
+        let thread =
+            thread::Builder::new().name("names".into()).spawn(run).map_err(NameServerError::Start)?;
         Ok(NameServer { stop: Some(stop), thread: Some(thread), ports })
     }
 }

@@ -81,7 +81,7 @@ pub(crate) fn preceded_by(chosen: &[IpAddr], host: Arc<[Upstream]>) -> Arc<[Upst
     let upstream = |(place, address): (usize, &IpAddr)| Upstream {
         address: SocketAddr::new(*address, port),
         link: None,
-        timeout: share(place, chosen.len() + 1).max(MIN_TIMEOUT),
+        timeout: timeout_share(place, chosen.len() + 1).max(MIN_TIMEOUT),
     };
     let others = host.iter().filter(|upstream| !chosen.contains(&upstream.address.ip())).cloned();
     chosen.iter().enumerate().map(upstream).chain(others).collect()
@@ -132,7 +132,7 @@ impl Resolvers {
         let upstream = |(place, (address, link))| Upstream {
             address: SocketAddr::new(address, self.port),
             link,
-            timeout: configured.min(share(place, count)).max(MIN_TIMEOUT),
+            timeout: configured.min(timeout_share(place, count)).max(MIN_TIMEOUT),
         };
         named.into_iter().enumerate().map(upstream).collect()
     }
@@ -140,7 +140,7 @@ impl Resolvers {
 
 /// Returns the timeout for the resolver at index `place`, so that all `count` resolvers can be tried before the client times
 /// out. The first gets half of the total time, because it may be slow and yet the only one that knows a name.
-fn share(place: usize, count: usize) -> Duration {
+fn timeout_share(place: usize, count: usize) -> Duration {
     let others = u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
     match (place, others) {
         (_, 0) => CLIENT_TIMEOUT,

@@ -16,9 +16,9 @@ use crate::{Ports, Settings};
 /// Maximum size of a UDP query in bytes. Real queries have a few hundred bytes at most.
 const MAX_DATAGRAM: usize = 4096;
 /// Maximum lifetime of a TCP connection, so that a client cannot hold a slot indefinitely.
-const CONNECTION_TIME: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying after a failed receive or accept.
-const REST: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The UDP and TCP sockets of one listening address.
 pub(crate) struct Sockets {
@@ -51,18 +51,18 @@ impl Sockets {
 
     /// Spawns tasks that answer queries until the runtime shuts down.
     pub(crate) fn serve(self, settings: &Settings, answers: &Arc<Answers>) {
-        tokio::spawn(take_datagrams(self.datagrams, settings.questions, answers.clone()));
-        tokio::spawn(take_connections(self.connections, settings.connections, answers.clone()));
+        tokio::spawn(serve_udp(self.datagrams, settings.questions, answers.clone()));
+        tokio::spawn(serve_tcp(self.connections, settings.connections, answers.clone()));
     }
 }
 
-async fn take_datagrams(socket: UdpSocket, limit: Limit, answers: Arc<Answers>) {
+async fn serve_udp(socket: UdpSocket, limit: Limit, answers: Arc<Answers>) {
     let (local, forwarded) = (Slots::new(limit), Slots::new(limit));
     let socket = Arc::new(socket);
     let mut buffer = vec![0; MAX_DATAGRAM];
     loop {
         let Ok((length, client)) = socket.recv_from(&mut buffer).await else {
-            sleep(REST).await;
+            sleep(RETRY_DELAY).await;
             continue;
         };
         let query = buffer.iter().take(length).copied().collect();
@@ -85,25 +85,25 @@ async fn take_datagrams(socket: UdpSocket, limit: Limit, answers: Arc<Answers>) 
     }
 }
 
-async fn take_connections(listener: TcpListener, limit: Limit, answers: Arc<Answers>) {
+async fn serve_tcp(listener: TcpListener, limit: Limit, answers: Arc<Answers>) {
     let slots = Slots::new(limit);
     loop {
         let Ok((stream, client)) = listener.accept().await else {
-            sleep(REST).await;
+            sleep(RETRY_DELAY).await;
             continue;
         };
         let Some(slot) = slots.take(client.ip()) else { continue };
         let answers = answers.clone();
         tokio::spawn(async move {
             // Ignore errors and timeouts. The client reconnects if it has more queries.
-            let _ = timeout(CONNECTION_TIME, converse(stream, client.ip(), &answers)).await;
+            let _ = timeout(CONNECTION_TIMEOUT, serve_connection(stream, client.ip(), &answers)).await;
             drop(slot);
         });
     }
 }
 
 /// Answers the queries on a TCP connection, one at a time.
-async fn converse(mut stream: TcpStream, client: IpAddr, answers: &Answers) -> io::Result<()> {
+async fn serve_connection(mut stream: TcpStream, client: IpAddr, answers: &Answers) -> io::Result<()> {
     while let Some(request) = answers.accept(read_message(&mut stream).await?, client, Transport::Tcp) {
         let reply = match answers.own_reply(&request).await {
             Some(reply) => reply,

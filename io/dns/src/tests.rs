@@ -24,7 +24,7 @@ const RESOLVERS: [&str; 2] = ["127.0.53.2", "127.0.53.3"];
 const MEMBER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 10));
 const INTERNAL: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
 /// Timeout for every wait in these tests.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A mock directory with three containers. The name `client` resolves to the client's address, and lookups of `slow` block
 /// until `open` is called.
@@ -50,7 +50,7 @@ impl Directory for Containers {
         }
     }
 
-    fn addresses(&self, name: &str, client: IpAddr, _: Health) -> Result<Vec<IpAddr>, NotNow> {
+    fn addresses(&self, name: &str, client: IpAddr, _: Health) -> Result<Vec<IpAddr>, LookupUnavailable> {
         Ok(match name {
             "web" | "www.example.org" => vec!["10.244.1.2".parse().unwrap(), "fd00::2".parse().unwrap()],
             "crowd" => (0..200).map(|last| Ipv4Addr::new(10, 244, 2, last).into()).collect(),
@@ -59,12 +59,12 @@ impl Directory for Containers {
                 vec!["10.244.1.3".parse().unwrap()]
             }
             "client" => vec![client],
-            "later" => return Err(NotNow),
+            "later" => return Err(LookupUnavailable),
             _ => Vec::new(),
         })
     }
 
-    fn owner(&self, address: IpAddr, _client: IpAddr) -> Result<Owner, NotNow> {
+    fn owner(&self, address: IpAddr, _client: IpAddr) -> Result<Owner, LookupUnavailable> {
         Ok(match address.to_string().as_str() {
             "10.244.1.2" | "fd00::2" => Owner::Container("web".into()),
             "10.244.1.9" => Owner::Nobody,
@@ -111,7 +111,7 @@ impl Fixture {
 
     fn send_from(&self, client: IpAddr, query: &[u8]) -> UdpSocket {
         let client = UdpSocket::bind((client, 0)).unwrap();
-        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         client.send_to(query, (OWN, self.own.udp)).unwrap();
         client
     }
@@ -130,7 +130,7 @@ impl Fixture {
 
     fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect((OWN, self.own.tcp)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         stream
     }
 }
@@ -153,7 +153,7 @@ fn receive(client: &UdpSocket) -> Message {
     Message::from_vec(&buffer[..length]).unwrap()
 }
 
-fn ask_by(stream: &mut TcpStream, name: &str) -> Message {
+fn ask_over_tcp(stream: &mut TcpStream, name: &str) -> Message {
     let question = question(name, RecordType::A);
     let length = u16::try_from(question.len()).unwrap();
     stream.write_all(&[length.to_be_bytes().as_slice(), &question].concat()).unwrap();
@@ -193,7 +193,7 @@ fn resolve(at: &str, port: u16, answer: Ipv4Addr) {
 }
 
 #[test]
-fn only_members_resolve_bare_names_and_internal_ones_nothing_else() {
+fn only_members_resolve_bare_names_and_internal_members_only_containers() {
     let server = Fixture::start(RESOLVERS[0]);
     resolve(RESOLVERS[0], server.port, Ipv4Addr::new(192, 0, 2, 1));
     let guest = IpAddr::from(Ipv4Addr::LOCALHOST);
@@ -245,7 +245,7 @@ fn a_resolver_without_edns_is_asked_again_without_it() {
 }
 
 #[test]
-fn a_file_without_resolvers_means_the_one_on_loopback() {
+fn resolver_defaults_to_loopback() {
     let server = Fixture::start("");
     resolve("127.0.0.1", server.port, Ipv4Addr::new(192, 0, 2, 1));
     assert_eq!(addresses(&server.ask("example.com.", RecordType::A)), ["192.0.2.1"]);
@@ -287,7 +287,7 @@ fn the_next_resolver_answers_if_the_first_fails() {
 }
 
 #[test]
-fn containers_have_their_names_in_both_families() {
+fn container_names_resolve_in_both_families() {
     let server = Fixture::start(RESOLVERS[0]);
     assert_eq!(addresses(&server.ask("web.tartan.", RecordType::A)), ["10.244.1.2"]);
     assert_eq!(addresses(&server.ask("WEB.Tartan.", RecordType::AAAA)), ["fd00::2"]);
@@ -307,7 +307,7 @@ fn containers_have_their_names_in_both_families() {
 }
 
 #[test]
-fn other_names_are_those_of_the_hosts_resolver_also_of_a_new_one() {
+fn other_names_are_relayed_to_the_current_host_resolver() {
     let server = Fixture::start(RESOLVERS[0]);
     resolve(RESOLVERS[0], server.port, Ipv4Addr::new(192, 0, 2, 1));
     resolve(RESOLVERS[1], server.port, Ipv4Addr::new(192, 0, 2, 2));
@@ -315,13 +315,13 @@ fn other_names_are_those_of_the_hosts_resolver_also_of_a_new_one() {
     write_resolver(server.folder.path(), RESOLVERS[1]);
     let start = Instant::now();
     while addresses(&server.ask("example.com.", RecordType::A)) != ["192.0.2.2"] {
-        assert!(start.elapsed() < PATIENCE);
+        assert!(start.elapsed() < WAIT_TIMEOUT);
         thread::sleep(Duration::from_millis(5));
     }
     // The server must not use itself as a resolver, or its queries would loop.
     write_resolver(server.folder.path(), &OWN.to_string());
     while server.ask("example.com.", RecordType::A).metadata.response_code != ResponseCode::Refused {
-        assert!(start.elapsed() < PATIENCE);
+        assert!(start.elapsed() < WAIT_TIMEOUT);
         thread::sleep(Duration::from_millis(5));
     }
     assert_eq!(addresses(&server.ask("web.tartan.", RecordType::A)), ["10.244.1.2"]);
@@ -372,33 +372,33 @@ fn a_link_local_resolver_is_asked_on_its_own_link() {
 }
 
 #[test]
-fn a_long_answer_comes_by_tcp() {
+fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
     let server = Fixture::start(RESOLVERS[0]);
     assert!(server.ask("crowd.tartan.", RecordType::A).metadata.truncation);
     let mut stream = server.connect();
-    assert_eq!(ask_by(&mut stream, "crowd.tartan.").answers.len(), 200);
-    assert_eq!(ask_by(&mut stream, "web.tartan.").answers.len(), 1);
+    assert_eq!(ask_over_tcp(&mut stream, "crowd.tartan.").answers.len(), 200);
+    assert_eq!(ask_over_tcp(&mut stream, "web.tartan.").answers.len(), 1);
 }
 
 #[test]
-fn questions_are_spread_over_the_containers_of_a_name() {
+fn answers_rotate_among_the_containers_of_a_name() {
     let server = Fixture::start(RESOLVERS[0]);
     let mut stream = server.connect();
-    let mut first = || addresses(&ask_by(&mut stream, "crowd.tartan.")).swap_remove(0);
+    let mut first = || addresses(&ask_over_tcp(&mut stream, "crowd.tartan.")).swap_remove(0);
     let usual = first();
     assert!((0..10).any(|_| first() != usual), "{usual} is always the first");
 }
 
 #[test]
-fn no_more_is_taken_at_once_than_there_is_room_for() {
+fn concurrent_connections_and_queries_are_limited() {
     let server = Fixture::start(RESOLVERS[0]);
     let mut streams = [server.connect(), server.connect()];
-    streams.iter_mut().for_each(|stream| assert_eq!(ask_by(stream, "web.tartan.").answers.len(), 1));
+    streams.iter_mut().for_each(|stream| assert_eq!(ask_over_tcp(stream, "web.tartan.").answers.len(), 1));
     assert_eq!(server.connect().read(&mut [0]).unwrap(), 0, "a third connection is closed");
     // The server has freed a connection's slot when it closes its own end.
     streams[0].shutdown(std::net::Shutdown::Write).unwrap();
     assert_eq!(streams[0].read(&mut [0]).unwrap(), 0);
-    assert_eq!(ask_by(&mut server.connect(), "web.tartan.").answers.len(), 1);
+    assert_eq!(ask_over_tcp(&mut server.connect(), "web.tartan.").answers.len(), 1);
 
     let slow = [server.send("slow.tartan.", RecordType::A), server.send("slow.tartan.", RecordType::A)];
     let dropped = server.send("web.tartan.", RecordType::A);
@@ -409,7 +409,7 @@ fn no_more_is_taken_at_once_than_there_is_room_for() {
 }
 
 #[test]
-fn what_is_no_question_gets_no_answer() {
+fn responses_and_malformed_messages_are_ignored() {
     let server = Fixture::start(RESOLVERS[0]);
     let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     client.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
@@ -425,14 +425,14 @@ fn what_is_no_question_gets_no_answer() {
         client.send_to(&question("web.tartan.", RecordType::A), to).unwrap();
         match client.recv(&mut buffer) {
             Ok(length) => break length,
-            Err(error) => assert!(begin.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(begin.elapsed() < WAIT_TIMEOUT, "{error}"),
         }
     };
     assert_eq!(addresses(&Message::from_vec(&buffer[..length]).unwrap()), ["10.244.1.2"]);
 }
 
 #[test]
-fn a_stub_on_loopback_is_no_resolver_on_the_network() {
+fn host_resolvers_exclude_loopback_stubs() {
     let folder = tempfile::tempdir().unwrap();
     let [stub, resolved, missing] = ["stub", "resolved", "missing"].map(|name| folder.path().join(name));
     std::fs::write(&stub, "# by systemd-resolved\nnameserver 127.0.0.53\noptions edns0\n").unwrap();

@@ -6,7 +6,7 @@ use hickory_proto::op::Query;
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use crate::{Directory, Health, NotNow, Owner};
+use crate::{Directory, Health, LookupUnavailable, Owner};
 
 /// The zone of container names, as the suffix of a fully qualified name.
 const ZONE: &str = ".tartan.";
@@ -69,7 +69,7 @@ impl Lookup {
     }
 
     /// Returns true if the name is probably external, because it contains a dot and lacks the zone suffix.
-    pub(crate) fn is_guess(&self) -> bool {
+    pub(crate) fn is_probably_external(&self) -> bool {
         matches!(&self.subject, Subject::Bare(name) if name.contains('.'))
     }
 
@@ -82,7 +82,7 @@ impl Lookup {
     }
 
     /// Looks up the name in the directory. May block.
-    pub(crate) fn find(&self, directory: &dyn Directory, client: IpAddr) -> Result<Found, NotNow> {
+    pub(crate) fn find(&self, directory: &dyn Directory, client: IpAddr) -> Result<Found, LookupUnavailable> {
         let or = |addresses: Vec<IpAddr>, otherwise: Found| match addresses.is_empty() {
             true => otherwise,
             false => self.records(addresses.into_iter().map(RData::from)),

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_as_a_whole() {
+    fn file_is_replaced_atomically() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("made/node.key");
         replace(&path, b"old", 0o600).unwrap();
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_behind_a_link_is_written_and_keeps_its_permissions() {
+    fn rewrite_follows_symlinks_and_keeps_permissions() {
         let folder = tempfile::tempdir().unwrap();
         let [link, file, dangling] = ["link", "file", "dangling"].map(|name| folder.path().join(name));
         rewrite(&file, b"old").unwrap();
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_replaced_stays() {
+    fn failed_replace_leaves_the_target_intact() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("full");
         fs::create_dir_all(path.join("inside")).unwrap();

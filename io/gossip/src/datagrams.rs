@@ -8,9 +8,9 @@ use nix::poll::{PollFd, PollFlags};
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// Maximum size of a UDP datagram in bytes (RFC 768).
-const LONGEST: usize = 65_535;
+const MAX_UDP_SIZE: usize = 65_535;
 /// Maximum number of datagrams read from a socket in one call, so that other file descriptors are not starved.
-const AT_ONCE: usize = 256;
+const MAX_READS_PER_CALL: usize = 256;
 
 /// The UDP sockets, one per address family.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ impl Datagrams {
         }
         socket.bind(&address.into())?;
         self.sockets.push(socket.into());
-        self.buffer.resize(LONGEST, 0);
+        self.buffer.resize(MAX_UDP_SIZE, 0);
         Ok(())
     }
 
@@ -50,7 +50,7 @@ impl Datagrams {
     pub(crate) fn receive(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let mut received = Vec::new();
         for socket in &self.sockets {
-            for _ in 0..AT_ONCE {
+            for _ in 0..MAX_READS_PER_CALL {
                 match socket.recv_from(&mut self.buffer) {
                     Ok((length, from)) => {
                         received.extend(self.buffer.get(..length).map(|message| (from, message.to_vec())));

@@ -18,24 +18,24 @@ use crate::{MAX_MESSAGE, Moment, Token};
 
 /// Maximum number of incoming connections, in total and from one address.
 const MAX_INCOMING: usize = 128;
-const MAX_OF_ONE: usize = 16;
+const MAX_INCOMING_PER_ADDRESS: usize = 16;
 /// Maximum number of pending outgoing messages, and maximum number of connections to one address. Further messages to that
 /// address wait, because the receiver would close older connections to accept new ones.
 const MAX_OUTGOING: usize = 128;
-const MAX_TO_ONE: usize = MAX_OF_ONE / 2;
+const MAX_OUTGOING_PER_ADDRESS: usize = MAX_INCOMING_PER_ADDRESS / 2;
 /// Maximum number of offered messages that are waiting to be fetched.
 const MAX_OFFERS: usize = 256;
 /// Timeout for sending, receiving or fetching a message.
-const PATIENCE: Duration = Duration::from_secs(5);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The listen backlog, and the maximum number of connections accepted from a listener in one call.
 const BACKLOG: i32 = 256;
-const AT_ONCE: usize = 64;
+const MAX_ACCEPTS_PER_CALL: usize = 64;
 /// How long to stop accepting after `accept` ran out of file descriptors or memory. An immediate retry would fail again.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Size in bytes of the length prefix of a message.
 const HEADER: usize = 4;
 /// Size of the read buffer in bytes.
-const PART: usize = 16 << 10;
+const READ_BUFFER_SIZE: usize = 16 << 10;
 
 /// The TCP listeners and connections for long messages.
 #[derive(Debug, Default)]
@@ -146,7 +146,7 @@ impl Streams {
         self.offers.retain(|offer| now < offer.until);
         let has_room = self.offers.len() < MAX_OFFERS;
         if has_room {
-            self.offers.push_back(Offer { token, message, until: now + PATIENCE });
+            self.offers.push_back(Offer { token, message, until: now + MESSAGE_TIMEOUT });
         }
         has_room
     }
@@ -161,7 +161,7 @@ impl Streams {
         if self.outgoing.len() >= MAX_OUTGOING {
             return false;
         }
-        if self.connections_to(to.ip()) < MAX_TO_ONE && !outgoing.connect(now) {
+        if self.connections_to(to.ip()) < MAX_OUTGOING_PER_ADDRESS && !outgoing.connect(now) {
             return false;
         }
         self.outgoing.push(outgoing);
@@ -176,7 +176,8 @@ impl Streams {
 
     /// Returns the index of the first waiting message whose destination is now below the connection limit.
     fn next_waiting(&self) -> Option<usize> {
-        let has_turn = |it: &Outgoing| it.stream.is_none() && self.connections_to(it.to.ip()) < MAX_TO_ONE;
+        let has_turn =
+            |it: &Outgoing| it.stream.is_none() && self.connections_to(it.to.ip()) < MAX_OUTGOING_PER_ADDRESS;
         self.outgoing.iter().position(has_turn)
     }
 
@@ -200,7 +201,7 @@ impl Streams {
             match (connection.write(), connection.expects_reply) {
                 (Progress::Open, _) => self.outgoing.push(connection),
                 (Progress::Done(()), true) => {
-                    let (from, until) = (connection.to.ip(), now + PATIENCE);
+                    let (from, until) = (connection.to.ip(), now + MESSAGE_TIMEOUT);
                     let reply = |stream| Incoming { stream, from, bytes: Vec::new(), is_reply: true, until };
                     self.incoming.extend(connection.stream.map(reply));
                 }
@@ -233,12 +234,12 @@ impl Streams {
     fn accept(&mut self, now: Moment) {
         let mut accepted = Vec::new();
         for listener in &self.listeners {
-            for _ in 0..AT_ONCE {
+            for _ in 0..MAX_ACCEPTS_PER_CALL {
                 match listener.accept() {
                     Ok(connection) => accepted.push(connection),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                    Err(error) if lacks_room(&error) => {
-                        self.accept_at = Some(now + PAUSE);
+                    Err(error) if is_out_of_resources(&error) => {
+                        self.accept_at = Some(now + ACCEPT_RETRY_DELAY);
                         break;
                     }
                     // The connection was aborted while it was in the accept queue (accept(2)).
@@ -249,7 +250,7 @@ impl Streams {
         for (stream, from) in accepted {
             if stream.set_nonblocking(true).is_ok() {
                 self.make_room(from.ip());
-                let until = now + PATIENCE;
+                let until = now + MESSAGE_TIMEOUT;
                 self.incoming.push_back(Incoming {
                     stream,
                     from: from.ip(),
@@ -265,7 +266,7 @@ impl Streams {
     /// is reached.
     fn make_room(&mut self, from: IpAddr) {
         let of_it = self.incoming.iter().filter(|connection| connection.from == from).count();
-        let oldest = if of_it >= MAX_OF_ONE {
+        let oldest = if of_it >= MAX_INCOMING_PER_ADDRESS {
             self.incoming.iter().position(|connection| connection.from == from)
         } else {
             (self.incoming.len() >= MAX_INCOMING).then_some(0)
@@ -279,7 +280,7 @@ impl Streams {
 impl Incoming {
     /// Reads the available bytes. Allocates memory only for bytes that have arrived, not for the announced length.
     fn read(&mut self) -> Progress<Vec<u8>> {
-        let mut part = [0; PART];
+        let mut part = [0; READ_BUFFER_SIZE];
         loop {
             let count = match self.stream.read(&mut part) {
                 Ok(0) => return Progress::Failed,
@@ -305,12 +306,12 @@ impl Outgoing {
     /// Creates an outgoing message without a connection. `message` must have at most [`MAX_MESSAGE`] bytes.
     fn new(to: SocketAddr, message: &[u8], now: Moment) -> Outgoing {
         let bytes = [(message.len() as u32).to_be_bytes().as_slice(), message].concat();
-        Outgoing { to, stream: None, bytes, sent: 0, expects_reply: false, until: now + PATIENCE }
+        Outgoing { to, stream: None, bytes, sent: 0, expects_reply: false, until: now + MESSAGE_TIMEOUT }
     }
 
     /// Starts connecting and restarts the timeout. Returns false if the kernel refuses.
     fn connect(&mut self, now: Moment) -> bool {
-        (self.stream, self.until) = (connect(self.to).ok(), now + PATIENCE);
+        (self.stream, self.until) = (connect(self.to).ok(), now + MESSAGE_TIMEOUT);
         self.stream.is_some()
     }
 
@@ -348,7 +349,7 @@ fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     }
 }
 
-fn lacks_room(error: &io::Error) -> bool {
+fn is_out_of_resources(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw);
     matches!(errno, Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOBUFS | Errno::ENOMEM))
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, Socket, Type};
 use tartan_io_gossip::{MAX_DATAGRAM, Sockets};
 
-const STRANGERS: u32 = 10_000;
+const IDLE_CONNECTIONS: u32 = 10_000;
 /// Number of idle connections that stay open at a time. A process has only 1,024 file descriptors by default.
-const KEPT: usize = 512;
+const MAX_OPEN_CONNECTIONS: usize = 512;
 
 /// Opens an idle connection from `from`, which can be any address in 127.0.0.0/8.
 fn connect(from: IpAddr, to: SocketAddr) -> Socket {
@@ -28,16 +28,16 @@ fn resident() -> u64 {
 }
 
 #[test]
-fn ten_thousand_half_open_connections_take_no_memory_and_keep_no_message_out() {
+fn ten_thousand_idle_connections_use_little_memory_and_block_no_message() {
     let start = Instant::now();
     let mut node = Sockets::open_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let mut member = Sockets::open_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let address = node.address().unwrap();
     let before = resident();
     let mut open = VecDeque::new();
-    for stranger in 0..STRANGERS {
+    for stranger in 0..IDLE_CONNECTIONS {
         open.push_back(connect(Ipv4Addr::from_bits(0x7f01_0000 + stranger).into(), address));
-        if open.len() > KEPT {
+        if open.len() > MAX_OPEN_CONNECTIONS {
             open.pop_front();
         }
         if stranger % 32 == 0 {

@@ -28,7 +28,7 @@ fn next(sender: &mut Sockets, receiver: &mut Sockets) -> (SocketAddr, Vec<u8>) {
 }
 
 #[test]
-fn messages_of_every_length_arrive_as_they_were() {
+fn messages_of_every_length_arrive_unchanged() {
     let (ipv4, ipv6) = ((Ipv4Addr::LOCALHOST, 0), (Ipv6Addr::LOCALHOST, 0));
     for own in [SocketAddr::from(ipv4), SocketAddr::from(ipv6)] {
         let (mut one, mut other) = (open(own), open(own));
@@ -47,7 +47,7 @@ fn messages_of_every_length_arrive_as_they_were() {
 }
 
 #[test]
-fn many_long_messages_at_once_arrive_all() {
+fn many_concurrent_long_messages_all_arrive() {
     let (mut one, mut other) = (open((Ipv4Addr::LOCALHOST, 0)), open((Ipv4Addr::LOCALHOST, 0)));
     let all: BTreeSet<u8> = (0..100).collect();
     for number in &all {
@@ -64,7 +64,7 @@ fn many_long_messages_at_once_arrive_all() {
 }
 
 #[test]
-fn a_connection_that_announces_too_much_is_closed_at_once() {
+fn oversized_length_prefix_closes_the_connection() {
     let (mut one, mut other) = (open((Ipv4Addr::LOCALHOST, 0)), open((Ipv4Addr::LOCALHOST, 0)));
     let (start, to) = (Instant::now(), other.address().unwrap());
     for length in [u32::try_from(MAX_MESSAGE + 1).unwrap(), u32::MAX] {
@@ -73,7 +73,10 @@ fn a_connection_that_announces_too_much_is_closed_at_once() {
         stranger.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
         // The receiver's clock does not advance, so a timeout cannot be what closes the connection.
         while stranger.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
-            assert!(start.elapsed() < Duration::from_secs(60), "the receiver is still waiting for {length} bytes");
+            assert!(
+                start.elapsed() < Duration::from_secs(60),
+                "the receiver is still waiting for {length} bytes"
+            );
             assert!(other.receive(Duration::ZERO).is_empty());
         }
     }
@@ -82,14 +85,14 @@ fn a_connection_that_announces_too_much_is_closed_at_once() {
 }
 
 #[test]
-fn a_port_is_taken_once() {
+fn opening_a_port_in_use_fails() {
     let first = open((Ipv4Addr::LOCALHOST, 0));
     let refused = Sockets::open_at(first.address().unwrap()).unwrap_err();
     assert!(refused.to_string().ends_with("set another mesh_port"), "{refused}");
 }
 
 #[test]
-fn a_connection_without_a_message_ends() {
+fn idle_connection_times_out() {
     let mut sockets = open((Ipv4Addr::LOCALHOST, 0));
     let _silent = TcpStream::connect(sockets.address().unwrap()).unwrap();
     let start = Instant::now();

@@ -12,5 +12,5 @@ pub use exchange::{AnyError, exchange};
 pub use listen::{Listen, NotLocal};
 pub use server::{
     Handler, Head, HttpError, Limits, MAX_CONNECTIONS, MAX_HEAD, Reply, Serving, serve, serve_on,
-    serve_within,
+    serve_with_limits,
 };

@@ -29,11 +29,11 @@ pub const MAX_CONNECTIONS: usize = 16;
 /// Maximum size of a request line and its headers, in bytes.
 pub const MAX_HEAD: usize = 16 << 10;
 /// Timeout for a client to send its request headers.
-const HEAD_TIME: Duration = Duration::from_secs(2);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before retrying after a failed accept. Also the timeout for shutting down the runtime.
-const REST: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Stack size in bytes of the server thread and the handler threads.
-const STACK: usize = 512 << 10;
+const STACK_SIZE: usize = 512 << 10;
 
 /// A handler of HTTP requests. `handle` and `post` may block for up to the connection's time limit.
 pub trait Handler: Send + Sync + 'static {
@@ -157,14 +157,14 @@ enum Bound {
 /// # Errors
 /// Fails if the address cannot be bound or the server's thread cannot be started.
 pub fn serve(listen: &Listen, handler: Arc<dyn Handler>) -> Result<Serving, HttpError> {
-    serve_within(listen, handler, Limits::default())
+    serve_with_limits(listen, handler, Limits::default())
 }
 
 /// Starts a server with custom limits. It runs until the returned [`Serving`] is dropped.
 ///
 /// # Errors
 /// Fails if the address cannot be bound or the server's thread cannot be started.
-pub fn serve_within(
+pub fn serve_with_limits(
     listen: &Listen,
     handler: Arc<dyn Handler>,
     limits: Limits,
@@ -209,7 +209,7 @@ fn start(
         .enable_time()
         .max_blocking_threads(limits.connections)
         .thread_name("http-answer")
-        .thread_stack_size(STACK)
+        .thread_stack_size(STACK_SIZE)
         .build()
         .map_err(HttpError::Start)?;
     let (stop, stopped) = oneshot::channel();
@@ -221,10 +221,13 @@ fn start(
         });
         // This also completes when the sender is dropped.
         let _ = runtime.block_on(stopped);
-        runtime.shutdown_timeout(REST);
+        runtime.shutdown_timeout(RETRY_DELAY);
     };
-    let thread =
-        thread::Builder::new().name("http".into()).stack_size(STACK).spawn(run).map_err(HttpError::Start)?;
+    let thread = thread::Builder::new()
+        .name("http".into())
+        .stack_size(STACK_SIZE)
+        .spawn(run)
+        .map_err(HttpError::Start)?;
     Ok(Serving { stop: Some(stop), thread: Some(thread), _name: name, address })
 }
 
@@ -246,7 +249,7 @@ async fn accept(bound: Bound, handler: Arc<dyn Handler>, limits: Limits) -> io::
                 let Ok(slot) = slots.clone().acquire_owned().await else { return Ok(()) };
                 match listener.accept().await {
                     Ok((stream, _)) => drop(tokio::spawn(connection(stream, handler.clone(), limits, slot))),
-                    Err(error) => rest(&error).await,
+                    Err(error) => pause_after_accept_error(&error).await,
                 }
             }
         }
@@ -256,16 +259,16 @@ async fn accept(bound: Bound, handler: Arc<dyn Handler>, limits: Limits) -> io::
                 let Ok(slot) = slots.clone().acquire_owned().await else { return Ok(()) };
                 match listener.accept().await {
                     Ok((stream, _)) => drop(tokio::spawn(connection(stream, handler.clone(), limits, slot))),
-                    Err(error) => rest(&error).await,
+                    Err(error) => pause_after_accept_error(&error).await,
                 }
             }
         }
     }
 }
 
-async fn rest(error: &io::Error) {
+async fn pause_after_accept_error(error: &io::Error) {
     tracing::debug!(%error, "cannot accept an HTTP connection");
-    tokio::time::sleep(REST).await;
+    tokio::time::sleep(RETRY_DELAY).await;
 }
 
 /// Serves one request on `stream`, and then releases `slot`.
@@ -276,7 +279,7 @@ where
     let service = service_fn(move |request: Request<Incoming>| answer(request, handler.clone(), limits.body));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIME)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(MAX_HEAD)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tartan_http::{Handler, Limits, Listen, MAX_CONNECTIONS, Reply, serve, serve_within};
+use tartan_http::{Handler, Limits, Listen, MAX_CONNECTIONS, Reply, serve, serve_with_limits};
 
 struct Echo;
 
@@ -33,7 +33,7 @@ impl Handler for Mirror {
 
 /// Returns a free loopback address and port. Each process uses its own IP address, so no other process takes the port before
 /// the server binds it.
-fn place() -> SocketAddr {
+fn free_address() -> SocketAddr {
     let [_, a, b, c] = std::process::id().to_be_bytes();
     TcpListener::bind((Ipv4Addr::new(127, a, b, c), 0)).unwrap().local_addr().unwrap()
 }
@@ -48,7 +48,7 @@ fn ask(address: SocketAddr, request: &str) -> String {
 }
 
 #[test]
-fn only_places_of_this_machine_are_taken() {
+fn only_local_addresses_are_accepted() {
     for good in [
         "unix:/run/a.sock",
         "/run/a.sock",
@@ -80,8 +80,8 @@ fn only_places_of_this_machine_are_taken() {
 }
 
 #[test]
-fn a_get_is_answered_and_nothing_else() {
-    let address = place();
+fn get_is_served_and_other_requests_are_rejected() {
+    let address = free_address();
     let serving = serve(&Listen::Loopback(address), Arc::new(Echo)).unwrap();
     let answer = ask(address, "GET /a?b HTTP/1.1\r\nHost: x\r\nAccept: text/plain\r\n\r\n");
     assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("\r\n\r\n/a text/plain"), "{answer}");
@@ -99,10 +99,10 @@ fn a_get_is_answered_and_nothing_else() {
 }
 
 #[test]
-fn a_post_is_answered_where_the_handler_takes_it_and_its_body_is_not_too_long() {
-    let address = place();
+fn post_is_served_up_to_the_body_limit() {
+    let address = free_address();
     let limits = Limits { body: 8, ..Limits::default() };
-    let _serving = serve_within(&Listen::Loopback(address), Arc::new(Mirror), limits).unwrap();
+    let _serving = serve_with_limits(&Listen::Loopback(address), Arc::new(Mirror), limits).unwrap();
     let post = |body: &str| {
         let length = body.len();
         ask(address, &format!("POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}"))
@@ -114,8 +114,8 @@ fn a_post_is_answered_where_the_handler_takes_it_and_its_body_is_not_too_long() 
 }
 
 #[test]
-fn slow_clients_are_sent_away_and_more_than_there_is_room_for_wait() {
-    let address = place();
+fn slow_clients_time_out_and_excess_clients_wait() {
+    let address = free_address();
     let _serving = serve(&Listen::Loopback(address), Arc::new(Echo)).unwrap();
     let slow = |_| {
         let mut stream = TcpStream::connect(address).unwrap();
@@ -131,7 +131,7 @@ fn slow_clients_are_sent_away_and_more_than_there_is_room_for_wait() {
 }
 
 #[test]
-fn a_unix_socket_goes_with_its_server() {
+fn unix_socket_is_removed_when_the_server_stops() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("m.sock");
     let serving = serve(&Listen::Unix(path.clone()), Arc::new(Echo)).unwrap();

@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 use crate::{ApiError, ApiServer};
 
 /// How long an allowed token is cached.
-const REMEMBERED: Duration = Duration::from_secs(120);
+const TOKEN_CACHE_TTL: Duration = Duration::from_secs(120);
 /// Maximum number of cached tokens.
 const MAX_TOKENS: usize = 64;
 
@@ -37,8 +37,8 @@ impl Access {
     }
 
     /// Checks whether the owner of `token` may GET `path`.
-    pub(crate) async fn judge(&self, token: &str, path: &str) -> Result<Verdict, ApiError> {
-        let is_fresh = |since: &Instant| since.elapsed() < REMEMBERED;
+    pub(crate) async fn authorize(&self, token: &str, path: &str) -> Result<Verdict, ApiError> {
+        let is_fresh = |since: &Instant| since.elapsed() < TOKEN_CACHE_TTL;
         if self.allowed.lock().await.get(token).is_some_and(is_fresh) {
             return Ok(Verdict::Allowed);
         }

@@ -22,11 +22,11 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 /// The directory in which the kubelet puts the service account's token and the CA certificate.
-const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Timeout for connecting to each additional address of the API server.
-const CONNECT_TIME: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for one request.
-const REQUEST_TIME: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client for the Kubernetes API server.
 #[derive(Debug, Clone)]
@@ -83,7 +83,7 @@ impl ApiServer {
         let port = env::var("KUBERNETES_SERVICE_PORT").ok().and_then(|port| port.parse().ok());
         let host = env::var("KUBERNETES_SERVICE_HOST").ok().filter(|host| !host.is_empty());
         let (host, port) = host.zip(port).ok_or(ApiError::NoPod)?;
-        Ok(ApiServer::new(host, port, ACCOUNT.into()))
+        Ok(ApiServer::new(host, port, SERVICE_ACCOUNT_DIR.into()))
     }
 
     /// Creates a client. `account` is the directory with the service account's `token` and `ca.crt`.
@@ -155,7 +155,7 @@ impl ApiServer {
             .header(CONTENT_TYPE, format)
             .body(Full::new(Bytes::from(body)))
             .map_err(|error| self.unreachable(error.into()))?;
-        let answer = timeout(REQUEST_TIME, self.send(request)).await;
+        let answer = timeout(REQUEST_TIMEOUT, self.send(request)).await;
         let answer =
             answer.unwrap_or_else(|late| Err(late.into())).map_err(|error| self.unreachable(error))?;
         let value: Value = serde_json::from_slice(answer.body()).unwrap_or_default();
@@ -182,7 +182,7 @@ impl ApiServer {
         let connector = TlsConnector::from(Arc::new(config));
         for address in &self.addresses {
             let connect = async { connector.connect(name.clone(), TcpStream::connect(address).await?).await };
-            if let Ok(Ok(stream)) = timeout(CONNECT_TIME, connect).await {
+            if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, connect).await {
                 return exchange(stream, request).await;
             }
         }

@@ -30,13 +30,13 @@ const MAX_CONNECTIONS: usize = 16;
 /// The only path that is served.
 const PATH: &str = "/metrics";
 /// Maximum lifetime of a connection, including the token checks with the API server.
-const CONNECTION_TIME: Duration = Duration::from_secs(30);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the TLS handshake, and again for reading the request headers.
-const HEAD_TIME: Duration = Duration::from_secs(5);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a request line and its headers, in bytes. A token can take a few KiB.
 const MAX_HEAD: usize = 32 << 10;
 /// Delay before retrying after a failed accept.
-const REST: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An error from starting the metrics server.
 #[derive(Debug, Error)]
@@ -82,7 +82,7 @@ impl MetricsServer {
         let bind = |source| MetricsError::Bind { address, source };
         let listener = TcpListener::bind(address).map_err(bind)?;
         listener.set_nonblocking(true).map_err(bind)?;
-        let config = Arc::new(certified(address).map_err(MetricsError::Certificate)?);
+        let config = Arc::new(self_signed_config(address).map_err(MetricsError::Certificate)?);
         Ok(MetricsServer { listener, config, state: Arc::new(State { access: Access::new(api), agent }) })
     }
 
@@ -110,13 +110,13 @@ impl MetricsServer {
         loop {
             let slot = slots.clone().acquire_owned().await.map_err(io::Error::other)?;
             let Ok((stream, _)) = listener.accept().await else {
-                sleep(REST).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             };
             let (tls, state) = (tls.clone(), self.state.clone());
             tokio::spawn(async move {
                 // Ignore errors and timeouts, because they affect only this client.
-                let _ = timeout(CONNECTION_TIME, serve(stream, tls, state)).await;
+                let _ = timeout(CONNECTION_TIMEOUT, serve(stream, tls, state)).await;
                 drop(slot);
             });
         }
@@ -125,7 +125,7 @@ impl MetricsServer {
 
 /// Returns a TLS configuration with a new self-signed certificate. As with other Kubernetes components, clients trust the
 /// server because of its network address, not because of a CA.
-fn certified(address: SocketAddr) -> Result<ServerConfig, AnyError> {
+fn self_signed_config(address: SocketAddr) -> Result<ServerConfig, AnyError> {
     let made = rcgen::generate_simple_self_signed(vec![address.ip().to_string()])?;
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -134,14 +134,14 @@ fn certified(address: SocketAddr) -> Result<ServerConfig, AnyError> {
 }
 
 async fn serve(stream: TcpStream, tls: TlsAcceptor, state: Arc<State>) -> Result<(), AnyError> {
-    let stream = timeout(HEAD_TIME, tls.accept(stream)).await??;
+    let stream = timeout(HEADER_TIMEOUT, tls.accept(stream)).await??;
     let service = service_fn(move |request: Request<Incoming>| {
         let state = state.clone();
         async move { Ok::<_, Infallible>(state.answer(request).await) }
     });
     http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIME)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(MAX_HEAD)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service)
@@ -158,7 +158,7 @@ impl State {
         let Some(token) = header.and_then(|header| header.strip_prefix("Bearer ")) else {
             return unauthorized("send the token of a service account: Authorization: Bearer TOKEN\n");
         };
-        match self.access.judge(token.trim(), PATH).await {
+        match self.access.authorize(token.trim(), PATH).await {
             Ok(Verdict::Allowed) => {}
             Ok(Verdict::Unknown) => return unauthorized("the API server does not know this token\n"),
             Ok(Verdict::Forbidden) => {

@@ -127,7 +127,7 @@ fn reviews(_: usize, line: &str, review: &Value) -> (u16, Value) {
 }
 
 #[test]
-fn metrics_are_for_those_whom_the_api_allows() {
+fn metrics_are_served_only_to_authorized_tokens() {
     let agent = TcpListener::bind("127.0.0.1:0").unwrap();
     let agent_address = agent.local_addr().unwrap();
     spawn(move || {
@@ -166,7 +166,9 @@ fn get(address: SocketAddr, path: &str, token: &str) -> String {
     let provider = Arc::new(ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider.clone());
     let config = config.with_safe_default_protocol_versions().unwrap().dangerous();
-    let config = config.with_custom_certificate_verifier(Arc::new(Anybody(provider))).with_no_client_auth();
+    let config = config
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
+        .with_no_client_auth();
     let name = ServerName::from(address.ip());
     let tls = ClientConnection::new(Arc::new(config), name).unwrap();
     let mut stream = StreamOwned::new(tls, TcpStream::connect(address).unwrap());
@@ -179,9 +181,9 @@ fn get(address: SocketAddr, path: &str, token: &str) -> String {
 }
 
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -25,11 +25,11 @@ use crate::store;
 use crate::wire::{self, INTERFACE};
 
 /// How long to wait for an agent to exit before sending SIGKILL.
-const STOP: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a new process to appear in /proc with its program's name.
-const NAMED: Duration = Duration::from_secs(1);
+const EXEC_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for an agent's response to a status request.
-const ANSWER: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of log lines shown with an error.
 const LOG_LINES: usize = 15;
 /// Number of bytes read from the end of a log to find its last lines.
@@ -73,14 +73,14 @@ pub fn start_by(lab: &LabName, node: &LabNode, program: &Path) -> Result<()> {
     let mut command = Command::new(program);
     command.arg("--config").arg(files.config()).current_dir("/").process_group(0);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    without_our_settings(&mut command);
+    remove_tartan_env(&mut command);
     machine::identify(lab, node, &mut command);
     let mut child = spawn_in(wire::open(&lab.netns(node.as_str()))?.as_fd(), &mut command)?;
     let pid_file = files.pid();
     fs::write(&pid_file, format!("{}\n", child.id()))
         .with_context(|| format!("cannot write {}", pid_file.display()))?;
     // Spawning returns shortly before the kernel sets the process's new name (`begin_new_exec`, fs/exec.c), which `pid` checks.
-    process::wait_until(NAMED, || pid(lab, node).is_some() || !matches!(child.try_wait(), Ok(None)));
+    process::wait_until(EXEC_TIMEOUT, || pid(lab, node).is_some() || !matches!(child.try_wait(), Ok(None)));
     Ok(())
 }
 
@@ -91,7 +91,7 @@ pub fn start_by(lab: &LabName, node: &LabNode, program: &Path) -> Result<()> {
 /// Fails if the agent still exists after SIGKILL.
 pub fn end(lab: &LabName, node: &LabNode, signal: Signal) -> Result<()> {
     if let Some(pid) = last(lab, node)
-        && !process::end(pid, namespace_of(lab, node)?, signal, STOP)
+        && !process::end(pid, namespace_of(lab, node)?, signal, STOP_TIMEOUT)
     {
         bail!("node {node}: the agent (process {pid}) did not exit, even after SIGKILL");
     }
@@ -136,7 +136,7 @@ pub fn ask<T: DeserializeOwned>(
 /// # Errors
 /// Fails if the agent does not respond.
 pub fn status(lab: &LabName, node: &LabNode) -> Result<Status> {
-    ask(lab, node, &Request::Status, ANSWER)
+    ask(lab, node, &Request::Status, STATUS_TIMEOUT)
 }
 
 /// Waits until an agent responds, whether or not it is healthy.
@@ -219,7 +219,7 @@ fn namespace_of(lab: &LabName, node: &LabNode) -> Result<NetnsId> {
 }
 
 /// Removes inherited `TARTAN_*` variables, so that the user's settings for a real agent do not affect the lab.
-pub(crate) fn without_our_settings(command: &mut Command) {
+pub(crate) fn remove_tartan_env(command: &mut Command) {
     let ours = std::env::vars_os().map(|(name, _)| name);
     for name in ours.filter(|name| name.to_string_lossy().starts_with("TARTAN_")) {
         command.env_remove(name);
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_log_is_fifteen_lines() {
+    fn log_excerpt_has_the_last_fifteen_lines() {
         let path = std::env::temp_dir().join(format!("tartan-netlab-log-{}", std::process::id()));
         let text: String = (1..=40).map(|line| format!("line {line}\n")).collect();
         fs::write(&path, text).unwrap();

@@ -56,7 +56,7 @@ pub fn configure(lab: &LabName, node: &LabNode, programs: &Programs) -> Result<(
 
 /// Optional settings that the runtime requests for a pod's interface.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Wishes {
+pub(crate) struct CniOptions {
     /// The requested addresses, at most one per family.
     pub(crate) addresses: Vec<IpAddr>,
     /// The requested MAC address.
@@ -67,7 +67,7 @@ pub(crate) struct Wishes {
 ///
 /// # Errors
 /// Fails with the plugin's message if a plugin fails. The error is [`Unreachable`] if the plugin asks to try again later.
-pub(crate) fn add(lab: &LabName, pod: &PodState, wishes: &Wishes) -> Result<Vec<IpAddr>> {
+pub(crate) fn add(lab: &LabName, pod: &PodState, wishes: &CniOptions) -> Result<Vec<IpAddr>> {
     let list = List::read(lab, pod)?;
     let mut result = Value::Null;
     for plugin in &list.plugins {
@@ -139,7 +139,7 @@ impl<'a> List<'a> {
     fn run(&self, verb: &str, config: &Value) -> Result<Value> {
         let program = config.get("type").and_then(Value::as_str).unwrap_or_default();
         let mut command = Command::new(self.lab.files(&self.pod.node).plugins().join(program));
-        agent::without_our_settings(&mut command);
+        agent::remove_tartan_env(&mut command);
         command.envs(self.variables(verb)).current_dir("/");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let node = wire::open(&self.lab.netns(self.pod.node.as_str()))?;
@@ -157,7 +157,7 @@ impl<'a> List<'a> {
             };
         }
         let what = format!("{program} {verb} of pod {} on node {}", self.pod.name, self.pod.node);
-        Err(refusal(&what, &output.stdout, &output.stderr))
+        Err(plugin_error(&what, &output.stdout, &output.stderr))
     }
 
     fn variables(&self, verb: &str) -> [(&'static str, String); 6] {
@@ -178,7 +178,7 @@ impl<'a> List<'a> {
 }
 
 /// Builds an error from the output of a failed plugin, which normally prints a JSON error on standard output.
-fn refusal(what: &str, stdout: &[u8], stderr: &[u8]) -> anyhow::Error {
+fn plugin_error(what: &str, stdout: &[u8], stderr: &[u8]) -> anyhow::Error {
     let Ok(error) = serde_json::from_slice::<Value>(stdout) else {
         let words = String::from_utf8_lossy(if stderr.is_empty() { stdout } else { stderr });
         return anyhow::anyhow!("{what}: {}", words.trim());
@@ -212,16 +212,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_the_pod_and_repeats_the_plugins_words() {
+    fn plugin_error_includes_the_pod_and_the_plugins_message() {
         let stdout = br#"{"cniVersion":"1.1.0","code":7,"msg":"no such network","details":"blue"}"#;
-        let error = refusal("tartan-cni ADD of pod x/a on node n1", stdout, b"");
+        let error = plugin_error("tartan-cni ADD of pod x/a on node n1", stdout, b"");
         assert_eq!(error.to_string(), "tartan-cni ADD of pod x/a on node n1: no such network: blue (code 7)");
-        assert_eq!(refusal("ADD", b"", b"boom\n").to_string(), "ADD: boom");
-        assert!(refusal("ADD", br#"{"code":11,"msg":"later"}"#, b"").is::<Unreachable>());
+        assert_eq!(plugin_error("ADD", b"", b"boom\n").to_string(), "ADD: boom");
+        assert!(plugin_error("ADD", br#"{"code":11,"msg":"later"}"#, b"").is::<Unreachable>());
     }
 
     #[test]
-    fn addresses_are_those_of_the_result() {
+    fn addresses_are_parsed_from_the_result() {
         let result = json!({"ips": [{"address": "10.244.0.2/32"}, {"address": "fd00::2/128"}]});
         let expected: Vec<IpAddr> = vec!["10.244.0.2".parse().unwrap(), "fd00::2".parse().unwrap()];
         assert_eq!(addresses(&result).unwrap(), expected);

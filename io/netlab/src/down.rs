@@ -17,7 +17,7 @@ use crate::names::{DIRECTORY, LabName};
 use crate::{process, shared, wire};
 
 /// How long to wait for processes to exit after SIGTERM.
-const STOP: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tears down a lab. Returns false if the lab did not exist.
 ///
@@ -67,7 +67,7 @@ pub(crate) fn end_processes(names: &[String]) -> Result<()> {
     if ids.is_empty() {
         return Ok(());
     }
-    match process::end_all(&ids, STOP).as_slice() {
+    match process::end_all(&ids, STOP_TIMEOUT).as_slice() {
         [] => Ok(()),
         left => bail!("processes {left:?} did not exit, even after SIGKILL"),
     }

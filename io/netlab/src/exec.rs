@@ -20,7 +20,7 @@ use crate::wire;
 
 /// The exit codes that a shell uses for a command that is not found, and for one that cannot be executed.
 const NOT_FOUND: u8 = 127;
-const NOT_RUN: u8 = 126;
+const NOT_EXECUTABLE: u8 = 126;
 
 /// The failure to execute a command.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub struct NotStarted {
 /// Fails if the pod does not exist, or its namespace cannot be entered.
 pub fn in_pod(lab: &LabName, pod: &PodName, command: &[OsString]) -> Result<NotStarted> {
     let missing = format!("lab {lab}: there is no pod {pod}; `tartan lab status --lab {lab}` lists the pods");
-    become_in(&lab.pod_netns(pod), missing, command)
+    exec_in(&lab.pod_netns(pod), missing, command)
 }
 
 /// Replaces this process with `command`, run in a node's namespace. `node` can also be `wire` (the lab's router) or `outside`
@@ -50,10 +50,10 @@ pub fn on_node(lab: &LabName, node: &str, command: &[OsString]) -> Result<NotSta
         "lab {lab}: there is no node {node}; `tartan lab status --lab {lab}` lists the nodes, \
          and every lab has {OUTSIDE} and {WIRE}"
     );
-    become_in(&lab.netns(node), missing, command)
+    exec_in(&lab.netns(node), missing, command)
 }
 
-fn become_in(netns_name: &str, missing: String, command: &[OsString]) -> Result<NotStarted> {
+fn exec_in(netns_name: &str, missing: String, command: &[OsString]) -> Result<NotStarted> {
     require_root()?;
     if !Path::new(netns::DIRECTORY).join(netns_name).exists() {
         bail!(Usage(missing));
@@ -63,14 +63,14 @@ fn become_in(netns_name: &str, missing: String, command: &[OsString]) -> Result<
     };
     netns::enter(wire::open(netns_name)?.as_fd())?;
     // Ignore failure: /sys then shows the links of another namespace, but the command still runs.
-    show_own_links().ok();
+    remount_sysfs().ok();
     let error = Command::new(program).args(arguments).exec();
-    let exit_code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { NOT_RUN };
+    let exit_code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
     Ok(NotStarted { exit_code, message: format!("cannot run {}: {error}", program.to_string_lossy()) })
 }
 
 /// Mounts a private /sys that shows the links of the process's network namespace, as `ip netns exec` does (ip-netns(8)).
-fn show_own_links() -> nix::Result<()> {
+fn remount_sysfs() -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)?;
     umount2("/sys", MntFlags::MNT_DETACH)?;

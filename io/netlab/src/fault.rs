@@ -3,7 +3,7 @@
 //! `lab.json` lists the active faults. All network faults are written to the kernel together from that list, under its lock, so
 //! adding, removing and rewriting faults share one code path.
 
-mod bar;
+mod blocked_traffic;
 mod kind;
 mod rules;
 
@@ -27,8 +27,8 @@ pub fn add(lab: &LabName, fault: &Fault) -> Result<()> {
     require_root()?;
     state::change(lab, |state| {
         fault.check(state)?;
-        refuse_across(state, fault)?;
-        refuse_twice(state, fault)?;
+        reject_cross_link_fault(state, fault)?;
+        reject_duplicate_fault(state, fault)?;
         change_faults(state, |faults| faults.push(fault.clone()))?;
         // Stop the agent before the fault is saved, so that a command that removes the fault always finds the agent stopped.
         match fault {
@@ -53,7 +53,7 @@ pub fn remove(lab: &LabName, fault: &Fault, programs: &Programs) -> Result<()> {
         )));
     }
     if let Some(name) = fault.ended() {
-        revive(lab, &state, &[name], programs)?;
+        restart_agents(lab, &state, &[name], programs)?;
     }
     forget(lab, |other| other.is_same(fault))
 }
@@ -68,7 +68,7 @@ pub fn clear(lab: &LabName, programs: &Programs) -> Result<Vec<Fault>> {
     let state = state::load(lab)?;
     forget(lab, |fault| fault.ended().is_none())?;
     let ended: Vec<&LabNode> = state.faults.iter().filter_map(Fault::ended).collect();
-    revive(lab, &state, &ended, programs)?;
+    restart_agents(lab, &state, &ended, programs)?;
     node::wait_for_all(&state::load(lab)?)?;
     Ok(state.faults)
 }
@@ -83,7 +83,7 @@ pub(crate) fn forget_node(lab: &LabName, name: &LabNode) -> Result<()> {
 
 /// Rejects a network fault whose ends are not on the same link. Faults are applied where a bridge forwards frames between
 /// ports, and frames are not bridged between links.
-fn refuse_across(state: &State, fault: &Fault) -> Result<()> {
+fn reject_cross_link_fault(state: &State, fault: &Fault) -> Result<()> {
     let links = state.links;
     let Some(pair) = fault.pair() else {
         if links > 1 && fault.ended().is_none() {
@@ -109,7 +109,7 @@ fn refuse_across(state: &State, fault: &Fault) -> Result<()> {
     Ok(())
 }
 
-fn refuse_twice(state: &State, fault: &Fault) -> Result<()> {
+fn reject_duplicate_fault(state: &State, fault: &Fault) -> Result<()> {
     if let Some(other) = state.faults.iter().find(|other| other.clashes(fault)) {
         bail!(Usage(format!(
             "lab {0}: the fault `{other}` is already active; remove it: tartan lab fault rm {other} --lab {0}",
@@ -131,7 +131,7 @@ fn change_faults(state: &mut State, change: impl FnOnce(&mut Vec<Fault>)) -> Res
 }
 
 /// Starts the agents of all these nodes, then waits for each. Removes the fault of each agent that responds.
-fn revive(lab: &LabName, state: &State, nodes: &[&LabNode], programs: &Programs) -> Result<()> {
+fn restart_agents(lab: &LabName, state: &State, nodes: &[&LabNode], programs: &Programs) -> Result<()> {
     let start = |name: &&LabNode| match agent::pid(lab, name) {
         Some(_) => Ok(()),
         // An agent that another process killed may still hold its files, so wait for it to exit first.

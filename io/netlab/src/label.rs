@@ -18,7 +18,7 @@ use crate::names::{LabName, LabNode};
 use crate::state::{self, State};
 
 /// Timeout for a request to an agent, including the agent's access to the store.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Changes a pod's labels and returns all its resulting labels. The labels that the pod was created with are kept.
 ///
@@ -32,7 +32,7 @@ pub fn pod(lab: &LabName, name: &PodName, changes: &[LabelChange]) -> Result<Lab
         "kind": "Pod",
         "metadata": {"name": name.name, "namespace": name.namespace, "labels": valid_labels(&pod.labels)},
     });
-    let asked = Asked { lab, node: node(&state, Some(&pod.node))? };
+    let asked = AgentClient { lab, node: node(&state, Some(&pod.node))? };
     let labels = asked.change(ObjectKind::Pod, &name.to_string(), new, changes)?;
     state::change(lab, |state| {
         state.pods.iter_mut().filter(|pod| pod.name == *name).for_each(|pod| pod.declared = true);
@@ -48,7 +48,7 @@ pub fn pod(lab: &LabName, name: &PodName, changes: &[LabelChange]) -> Result<Lab
 pub fn namespace(lab: &LabName, name: &Name, changes: &[LabelChange]) -> Result<Labels> {
     let state = state::load(lab)?;
     let new = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-    let asked = Asked { lab, node: node(&state, None)? };
+    let asked = AgentClient { lab, node: node(&state, None)? };
     asked.change(ObjectKind::Namespace, name.as_str(), new, changes)
 }
 
@@ -58,7 +58,7 @@ pub fn namespace(lab: &LabName, name: &Name, changes: &[LabelChange]) -> Result<
 /// Fails if no agent is reachable, or the agent rejects the request.
 pub(crate) fn forget(state: &State, name: &PodName) -> Result<()> {
     let request = Request::Delete { kind: ObjectKind::Pod, name: name.to_string() };
-    match agent::ask::<Applied>(&state.name, node(state, None)?, &request, PATIENCE) {
+    match agent::ask::<Applied>(&state.name, node(state, None)?, &request, REQUEST_TIMEOUT) {
         Err(error) if !is_not_there(&error) => Err(error),
         _ => Ok(()),
     }
@@ -77,12 +77,12 @@ fn is_not_there(error: &anyhow::Error) -> bool {
 }
 
 /// The agent through which objects are read and written.
-struct Asked<'a> {
+struct AgentClient<'a> {
     lab: &'a LabName,
     node: &'a LabNode,
 }
 
-impl Asked<'_> {
+impl AgentClient<'_> {
     fn change(&self, kind: ObjectKind, name: &str, new: Value, changes: &[LabelChange]) -> Result<Labels> {
         let object = match self.get(kind, name)? {
             Some(object) => object,
@@ -91,13 +91,13 @@ impl Asked<'_> {
         let object = changed(object, changes)?;
         let labels = labels_of(&object).cloned().unwrap_or_default();
         let request = Request::Apply { objects: vec![object] };
-        agent::ask::<Vec<Applied>>(self.lab, self.node, &request, PATIENCE)?;
+        agent::ask::<Vec<Applied>>(self.lab, self.node, &request, REQUEST_TIMEOUT)?;
         Ok(labels)
     }
 
     fn get(&self, kind: ObjectKind, name: &str) -> Result<Option<Object>> {
         let request = Request::Get { kind, name: Some(name.into()) };
-        match agent::ask::<Vec<Object>>(self.lab, self.node, &request, PATIENCE) {
+        match agent::ask::<Vec<Object>>(self.lab, self.node, &request, REQUEST_TIMEOUT) {
             Ok(objects) => Ok(objects.into_iter().next()),
             Err(error) if is_not_there(&error) => Ok(None),
             Err(error) => Err(error),

@@ -15,9 +15,9 @@ use crate::probe::{self, Probe, TRIES};
 use crate::{state, wire};
 
 /// Maximum number of concurrent probes. On two cores, more probes would time out because of their own load.
-const AT_ONCE: usize = 2048;
+const MAX_CONCURRENT_PROBES: usize = 2048;
 /// Number of file descriptors reserved for uses other than probes.
-const SPARE: u64 = 64;
+const RESERVED_DESCRIPTORS: u64 = 64;
 
 /// The protocol used to probe pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,10 +106,10 @@ pub fn ask(subjects: &[Subject], question: &Question) -> Result<Matrix> {
         .enumerate()
         .flat_map(|(source, from)| subjects.iter().flat_map(move |to| pair(source, from, to, question)))
         .collect();
-    let at_once = at_once(raise_descriptor_limit()?, subjects.len());
+    let max_concurrent = max_concurrent(raise_descriptor_limit()?, subjects.len());
     let (names, mut probes): (Vec<_>, Vec<_>) =
         asked.drain(..).map(|(from, to, probe)| ((from, to), probe)).unzip();
-    for some in probes.chunks_mut(at_once) {
+    for some in probes.chunks_mut(max_concurrent) {
         probe::ask(some, question.protocol)?;
     }
     let mut matrix: BTreeMap<PodName, BTreeMap<PodName, bool>> = BTreeMap::new();
@@ -162,7 +162,7 @@ fn raise_descriptor_limit() -> Result<u64> {
 
 /// Returns how many probes can run concurrently. Each attempt of a probe needs a socket, and each pod's namespace needs a file
 /// descriptor too.
-fn at_once(descriptors: u64, subjects: usize) -> usize {
-    let questions = descriptors.saturating_sub(SPARE + subjects as u64) / TRIES as u64;
-    usize::try_from(questions).unwrap_or(usize::MAX).clamp(1, AT_ONCE)
+fn max_concurrent(descriptors: u64, subjects: usize) -> usize {
+    let questions = descriptors.saturating_sub(RESERVED_DESCRIPTORS + subjects as u64) / TRIES as u64;
+    usize::try_from(questions).unwrap_or(usize::MAX).clamp(1, MAX_CONCURRENT_PROBES)
 }

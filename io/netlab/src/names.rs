@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lab_does_not_own_the_namespaces_of_one_whose_name_begins_alike() {
+    fn labs_with_a_common_name_prefix_do_not_share_namespaces() {
         assert_eq!(lab("a").place("tartan-a-b_n1"), None);
         assert_eq!(lab("a").place("tartan-a_n1"), Some(Place::Node("n1".into())));
         assert_eq!(LabName::of_netns("tartan-a-b_n1"), Some(lab("a-b")));
@@ -226,14 +226,14 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_tell_what_they_are_for() {
+    fn namespace_names_identify_their_role() {
         let pod: PodName = "default/p1".parse().unwrap();
         assert_eq!(lab("x").place(&lab("x").pod_netns(&pod)), Some(Place::Pod(pod)));
         assert_eq!(lab("x").place("tartan-x_wire"), Some(Place::Infrastructure));
     }
 
     #[test]
-    fn names_that_cannot_stand_in_a_path_or_namespace_are_refused() {
+    fn invalid_and_reserved_names_are_rejected() {
         let long = "a".repeat(MAX_LABEL + 1);
         for text in ["", "a_b", "A", "-a", "a-", "a.b", "../x", &long] {
             assert!(text.parse::<LabName>().is_err(), "{text}");

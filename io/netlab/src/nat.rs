@@ -59,7 +59,7 @@ pub(crate) fn claim(state: &mut State, behind: &Behind) -> Result<Option<NatRout
         }
         Some(_) => Ok(None),
         None => {
-            let index = state.take_number(name)?;
+            let index = state.allocate_index(name)?;
             let router = NatRouter { name: name.clone(), index, has_random_ports: behind.has_random_ports };
             state.nat_routers.push(router.clone());
             Ok(Some(router))

@@ -19,7 +19,7 @@ const MAX_DEPTH: usize = 8;
 pub fn build(preset: &str, families: &[Family], settings: &[String]) -> Result<Object> {
     let mut spec = Map::new();
     spec.insert("preset".into(), preset.into());
-    spec.insert("pools".into(), families.iter().map(|family| usual_pool(preset, *family)).collect());
+    spec.insert("pools".into(), families.iter().map(|family| default_pool(preset, *family)).collect());
     // Only the final object must be valid. If it is not, the error names the setting after which the object stayed invalid.
     let mut result = object(&spec);
     let mut blamed = result.as_ref().is_err().then_some("the lab's ClusterNetwork".to_owned());
@@ -51,7 +51,7 @@ fn reason(error: &ObjectError) -> String {
     }
 }
 
-fn usual_pool(preset: &str, family: Family) -> Value {
+fn default_pool(preset: &str, family: Family) -> Value {
     let preset = Preset::try_from(preset.to_owned()).ok();
     let cidr = match family {
         Family::Ipv4 if preset == Some(Preset::Weave) => "10.32.0.0/12",
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preset_is_passed_on_and_one_that_is_not_served_is_wrong_usage() {
+    fn supported_presets_are_applied_and_others_are_usage_errors() {
         let value = serde_json::to_value(build("canal", &Family::ALL, &[]).unwrap()).unwrap();
         assert_eq!(value["spec"]["preset"], "canal");
         assert_eq!(network(&["policy=true"]).unwrap()["spec"]["policy"], true);
@@ -112,13 +112,13 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_may_replace_what_the_family_brought() {
+    fn setting_can_replace_the_default_pools() {
         let value = network(&["pools=[{cidr: 10.9.0.0/16, blockSize: 26}]"]).unwrap();
         assert_eq!(value["spec"]["pools"], json!([{"cidr": "10.9.0.0/16", "blockSize": 26}]));
     }
 
     #[test]
-    fn what_cannot_be_served_is_wrong_usage() {
+    fn invalid_settings_are_usage_errors() {
         for settings in [&["colour=blue"][..], &["mtu"], &["=1"], &["mtu.x=1", "mtu=["], &["policy=maybe"]] {
             let error = network(settings).unwrap_err();
             assert!(error.is::<Usage>(), "{settings:?}: {error:#}");

@@ -126,7 +126,7 @@ fn claim(lab: &LabName, name: &LabNode, behind: Option<&Behind>) -> Result<(Node
             bail!(Usage("--behind-nat: a lab with racks cannot have nodes behind NAT".into()));
         }
         let new_router = behind.map(|behind| nat::claim(state, behind)).transpose()?.flatten();
-        let (index, layout) = (state.take_number(name)?, state.layout());
+        let (index, layout) = (state.allocate_index(name)?, state.layout());
         let address =
             if behind.is_some() { layout.private_address(index) } else { layout.node_address(index) }?;
         let behind = behind.map(|behind| behind.router.clone());

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_item_has_its_turn_unless_one_fails() {
+    fn all_items_are_processed_unless_one_fails() {
         let done = AtomicUsize::new(0);
         let count = |_| {
             done.fetch_add(1, Ordering::Relaxed);

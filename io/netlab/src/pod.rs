@@ -13,7 +13,7 @@ use nix::ifaddrs::getifaddrs;
 use tartan_kernel::netns;
 use tartan_model::{Mac, NetworkName, PodName};
 
-use crate::cni::Wishes;
+use crate::cni::CniOptions;
 use crate::down::end_processes;
 use crate::error::{Unreachable, Usage, gather};
 use crate::names::{LabName, LabNode};
@@ -22,12 +22,12 @@ use crate::state::{self, MAX_PODS, PodState};
 use crate::{agent, cni, label, process, random, wire};
 
 /// Maximum length in bytes of the status line that a test server prints at startup.
-const MAX_WORD: u64 = 4096;
+const MAX_STATUS_LINE: u64 = 4096;
 /// Timeouts for moving a pod: for its old interface to disappear, and for the new node to obtain the pod's addresses.
-const GONE: Duration = Duration::from_secs(10);
-const MOVED: Duration = Duration::from_secs(30);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying a CNI ADD that failed with "try again later".
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The parameters of a pod to create.
 #[derive(Debug, Clone)]
@@ -90,12 +90,12 @@ pub fn move_to(lab: &LabName, name: &PodName, node: &LabNode) -> Result<PodState
     let mac = mac_of(&netns)?.with_context(|| format!("pod {name} has no {}", cni::INTERFACE))?;
     cni::del(lab, pod)?;
     // The agent deletes interfaces in batches, shortly after the DEL returns.
-    if !process::wait_until(GONE, || matches!(mac_of(&netns), Ok(None))) {
+    if !process::wait_until(DELETE_TIMEOUT, || matches!(mac_of(&netns), Ok(None))) {
         bail!("pod {name}: its interface on node {} was not removed in time", pod.node);
     }
-    let wishes = Wishes { addresses: pod.addresses.clone(), mac: Some(mac) };
+    let wishes = CniOptions { addresses: pod.addresses.clone(), mac: Some(mac) };
     let moved = PodState { node: node.name.clone(), ..pod.clone() };
-    let addresses = add_in_time(lab, &moved, &wishes).inspect_err(|_| {
+    let addresses = add_with_retries(lab, &moved, &wishes).inspect_err(|_| {
         // Report the original error, not one from this cleanup.
         cni::del(lab, &moved).ok();
     })?;
@@ -157,7 +157,7 @@ fn claim(lab: &LabName, new: &NewPod) -> Result<PodState> {
 
 fn make(lab: &LabName, pod: &PodState, programs: &Programs) -> Result<PodState> {
     let netns = wire::namespace(&lab.pod_netns(&pod.name))?;
-    let addresses = cni::add(lab, pod, &Wishes::default())?;
+    let addresses = cni::add(lab, pod, &CniOptions::default())?;
     start_server(netns.as_fd(), &pod.name, &["lab", "respond", "--pod", &pod.name.to_string()], programs)?;
     state::change(lab, |state| {
         if let Some(pod) = state.pods.iter_mut().find(|other| other.name == pod.name) {
@@ -170,11 +170,11 @@ fn make(lab: &LabName, pod: &PodState, programs: &Programs) -> Result<PodState> 
 
 /// Runs CNI ADD, and retries as runtimes do while the plugin returns "try again later". Other nodes may first have to lend the
 /// addresses to this node.
-fn add_in_time(lab: &LabName, pod: &PodState, wishes: &Wishes) -> Result<Vec<IpAddr>> {
-    let deadline = Instant::now() + MOVED;
+fn add_with_retries(lab: &LabName, pod: &PodState, wishes: &CniOptions) -> Result<Vec<IpAddr>> {
+    let deadline = Instant::now() + MOVE_TIMEOUT;
     loop {
         match cni::add(lab, pod, wishes) {
-            Err(error) if error.is::<Unreachable>() && Instant::now() < deadline => sleep(AGAIN),
+            Err(error) if error.is::<Unreachable>() && Instant::now() < deadline => sleep(RETRY_INTERVAL),
             result => return result,
         }
     }
@@ -197,13 +197,13 @@ pub(crate) fn start_server(
     programs: &Programs,
 ) -> Result<()> {
     let mut command = Command::new(programs.tartan());
-    agent::without_our_settings(&mut command);
+    agent::remove_tartan_env(&mut command);
     command.args(arguments).current_dir("/");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = spawn_in(netns, &mut command)?;
     let stdout = child.stdout.take().context("cannot read the test server's output")?;
     let mut word = String::new();
-    BufReader::new(stdout.take(MAX_WORD)).read_line(&mut word)?;
+    BufReader::new(stdout.take(MAX_STATUS_LINE)).read_line(&mut word)?;
     match word.trim() {
         "ready" => Ok(()),
         "" => bail!("pod {name}: the test server exited before it started listening"),

@@ -18,14 +18,14 @@ use crate::matrix::Protocol;
 /// Maximum number of attempts for each probe.
 pub(crate) const TRIES: usize = 2;
 /// How long each attempt waits for replies.
-const TRY: Duration = Duration::from_millis(450);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(450);
 /// The environment variable with a multiplier for the probe timeout. If many labs share the machine, the kernel may take half a
 /// second to answer the first ARP request.
-const PATIENCE: &str = "TARTAN_LAB_PATIENCE";
+const TIMEOUT_FACTOR_VARIABLE: &str = "TARTAN_LAB_PATIENCE";
 /// Maximum size of a reply in bytes.
 const MAX_ANSWER: usize = 512;
 /// Maximum number of epoll events read in one call.
-const EVENTS: usize = 256;
+const MAX_EVENTS: usize = 256;
 /// ICMP message types (RFC 792, RFC 4443).
 const ECHO_REQUEST: [u8; 2] = [8, 128];
 const ECHO_REPLY: [u8; 2] = [0, 129];
@@ -137,9 +137,10 @@ fn send(probes: &mut [Probe<'_>], number: usize, protocol: Protocol, epoll: &Epo
 }
 
 fn listen(probes: &mut [Probe<'_>], protocol: Protocol, epoll: &Epoll) -> Result<()> {
-    let patience = std::env::var(PATIENCE).ok().and_then(|times| times.parse().ok()).unwrap_or(1);
-    let deadline = Instant::now() + TRY * patience;
-    let mut events = [EpollEvent::empty(); EVENTS];
+    let patience =
+        std::env::var(TIMEOUT_FACTOR_VARIABLE).ok().and_then(|times| times.parse().ok()).unwrap_or(1);
+    let deadline = Instant::now() + ATTEMPT_TIMEOUT * patience;
+    let mut events = [EpollEvent::empty(); MAX_EVENTS];
     while probes.iter().any(|probe| !probe.answered) {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -239,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_counts_when_it_is_whole_and_in_the_right_name() {
+    fn reply_must_be_complete_and_have_the_right_name() {
         assert!(names(b"default/p1 10.244.0.2\n?", "default/p1"));
         assert!(!names(b"default/p1 10.244.0.2", "default/p1"));
         assert!(!names(b"default/p11 10.244.0.2\n", "default/p1"));

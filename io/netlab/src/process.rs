@@ -12,9 +12,9 @@ use nix::unistd::Pid;
 use tartan_kernel::netns::{self, NetnsId};
 
 /// Interval between checks in [`wait_until`].
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time for a process to exit after SIGKILL.
-const AFTER_KILL: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Terminates all other processes in these namespaces: sends SIGTERM, then SIGKILL after the timeout `patience`. Returns the
 /// processes that are still running.
@@ -23,7 +23,7 @@ pub(crate) fn end_all(namespaces: &[NetnsId], patience: Duration) -> Vec<Pid> {
     if wait_until_empty(namespaces, patience).is_empty() {
         return Vec::new();
     }
-    let deadline = Instant::now() + AFTER_KILL;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         // Repeat the signal in each round, because a process may have just forked.
         signal_all(namespaces, Signal::SIGKILL);
@@ -37,7 +37,7 @@ pub(crate) fn end_all(namespaces: &[NetnsId], patience: Duration) -> Vec<Pid> {
 /// Terminates a process if it is in `namespace`: sends the signal `first`, then SIGKILL after the timeout `patience`. Returns
 /// false if the process is still running.
 pub fn end(pid: Pid, namespace: NetnsId, first: Signal, patience: Duration) -> bool {
-    for (signal, patience) in [(first, patience), (Signal::SIGKILL, AFTER_KILL)] {
+    for (signal, patience) in [(first, patience), (Signal::SIGKILL, KILL_TIMEOUT)] {
         if !is_in(pid, namespace) {
             break;
         }
@@ -45,7 +45,7 @@ pub fn end(pid: Pid, namespace: NetnsId, first: Signal, patience: Duration) -> b
         kill(pid, signal).ok();
         wait_until(patience, || has_ended(pid, namespace));
     }
-    let has_ended = wait_until(AFTER_KILL, || has_ended(pid, namespace));
+    let has_ended = wait_until(KILL_TIMEOUT, || has_ended(pid, namespace));
     reap(pid);
     has_ended
 }
@@ -55,11 +55,11 @@ pub fn end(pid: Pid, namespace: NetnsId, first: Signal, patience: Duration) -> b
 /// has been reused, and counts as exited.
 fn has_ended(pid: Pid, namespace: NetnsId) -> bool {
     let is_another = |thread: &Path| namespace_of(thread).is_some_and(|other| other != namespace);
-    threads(pid).all(|thread| is_over(&thread) || is_another(&thread))
+    threads(pid).all(|thread| thread_has_exited(&thread) || is_another(&thread))
 }
 
 /// Returns true if a thread has exited: its state is Z (zombie) or X (dead), or its `stat` file is gone (proc_pid_stat(5)).
-fn is_over(thread: &Path) -> bool {
+fn thread_has_exited(thread: &Path) -> bool {
     let Ok(stat) = fs::read_to_string(thread.join("stat")) else { return true };
     stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']))
 }
@@ -91,7 +91,7 @@ pub fn wait_until(patience: Duration, mut holds: impl FnMut() -> bool) -> bool {
         if Instant::now() >= deadline {
             return false;
         }
-        sleep(LOOK);
+        sleep(POLL_INTERVAL);
     }
 }
 

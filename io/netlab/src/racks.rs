@@ -85,7 +85,7 @@ pub(crate) fn start_routers(lab: &LabName, software: Software, network: &Network
     let state = state::change(lab, |state| {
         for rack in 1..=state.links {
             let name = format!("tor{rack}").parse()?;
-            let index = state.take_number(&name)?;
+            let index = state.allocate_index(&name)?;
             let gateways = state.layout().by_family().map(|layout| Ok(layout.router(rack)?.address()));
             let (addresses, asn) = (gateways.collect::<Result<_>>()?, router_as(rack));
             let (networks, rack) = (Vec::new(), Some(rack));

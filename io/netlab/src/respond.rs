@@ -18,13 +18,13 @@ pub const PORTS: [u16; 2] = [80, 81];
 /// Maximum number of request bytes that a UDP reply echoes after its text, so that clients can number their probes.
 pub const ECHO: usize = 64;
 /// Maximum number of open client connections. Above it, the oldest connections are closed.
-const MAX_CALLERS: usize = 512;
+const MAX_CLIENTS: usize = 512;
 /// Size of each UDP socket's receive buffer in bytes, including the kernel's overhead per datagram.
-const BACKLOG: usize = 4 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Maximum time for a client to close its connection after the reply.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of datagrams or connections that are taken from one socket before the next socket is served.
-const TURN: usize = 64;
+const MAX_BATCH: usize = 64;
 
 /// A pod's server, with its sockets bound. [`Responder::serve`] runs it.
 #[derive(Debug)]
@@ -32,13 +32,13 @@ pub struct Responder {
     name: PodName,
     listeners: Vec<TcpListener>,
     datagrams: Vec<UdpSocket>,
-    callers: VecDeque<Caller>,
+    callers: VecDeque<ClientConnection>,
 }
 
 /// A client connection that has been answered, and stays open until the client closes it. If the server closed it with unread
 /// data from the client, the kernel would send a reset (RFC 1122, section 4.2.2.13).
 #[derive(Debug)]
-struct Caller {
+struct ClientConnection {
     stream: TcpStream,
     until: Instant,
 }
@@ -60,7 +60,7 @@ impl Responder {
                 UdpSocket::bind(address).with_context(|| format!("cannot listen on {address}/udp"))?;
             datagrams.set_nonblocking(true)?;
             // 4 MiB hold thousands of small datagrams, so none is lost if this process is not scheduled for a while.
-            buffers::set_receive_buffer(&datagrams, BACKLOG)?;
+            buffers::set_receive_buffer(&datagrams, RECEIVE_BUFFER_BYTES)?;
             responder.listeners.push(listener);
             responder.datagrams.push(datagrams);
         }
@@ -77,10 +77,10 @@ impl Responder {
             for socket in &self.datagrams {
                 answer_datagrams(&self.name, socket);
             }
-            let called = self.listeners.iter().flat_map(|listener| answer_callers(&self.name, listener));
+            let called = self.listeners.iter().flat_map(|listener| answer_clients(&self.name, listener));
             self.callers.extend(called.collect::<Vec<_>>());
-            self.callers.retain_mut(Caller::stays);
-            let over = self.callers.len().saturating_sub(MAX_CALLERS);
+            self.callers.retain_mut(ClientConnection::keep_open);
+            let over = self.callers.len().saturating_sub(MAX_CLIENTS);
             self.callers.drain(..over);
         }
     }
@@ -103,9 +103,9 @@ impl Responder {
     }
 }
 
-impl Caller {
+impl ClientConnection {
     /// Discards data from the client. Returns false if the client has closed the connection or timed out.
-    fn stays(&mut self) -> bool {
+    fn keep_open(&mut self) -> bool {
         let mut buffer = [0; 4096];
         match self.stream.read(&mut buffer) {
             Ok(0) => false,
@@ -147,7 +147,7 @@ fn answer(name: &PodName, caller: SocketAddr) -> String {
 
 fn answer_datagrams(name: &PodName, socket: &UdpSocket) {
     let mut payload = [0; ECHO];
-    for _ in 0..TURN {
+    for _ in 0..MAX_BATCH {
         let Ok((length, caller)) = socket.recv_from(&mut payload) else { return };
         let mut reply = answer(name, caller).into_bytes();
         reply.extend_from_slice(payload.get(..length).unwrap_or_default());
@@ -156,16 +156,16 @@ fn answer_datagrams(name: &PodName, socket: &UdpSocket) {
     }
 }
 
-fn answer_callers(name: &PodName, listener: &TcpListener) -> Vec<Caller> {
+fn answer_clients(name: &PodName, listener: &TcpListener) -> Vec<ClientConnection> {
     let mut callers = Vec::new();
-    for _ in 0..TURN {
+    for _ in 0..MAX_BATCH {
         let Ok((mut stream, caller)) = listener.accept() else { break };
         let told = stream
             .set_nonblocking(true)
             .and_then(|()| stream.write_all(answer(name, caller).as_bytes()))
             .and_then(|()| stream.shutdown(Shutdown::Write));
         if told.is_ok() {
-            callers.push(Caller { stream, until: Instant::now() + PATIENCE });
+            callers.push(ClientConnection { stream, until: Instant::now() + CLOSE_TIMEOUT });
         }
     }
     callers

@@ -30,9 +30,9 @@ use crate::wire::Layout;
 use crate::{agent, fault, process, wire};
 
 /// Base address of the /24 networks behind routers, from the benchmarking range (RFC 2544). The router's index selects its /24.
-const FIRST_BEHIND: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+const ROUTER_NETWORKS_BASE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 /// Timeout for a request to an agent, including applying the network, and for a routing daemon to become ready.
-const ANSWER: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The BGP daemon that a router runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -174,7 +174,7 @@ fn claim(lab: &LabName, new: &NewRouter) -> Result<Router> {
                 "--uplink {uplink}: nodes have no eth{uplink}; bring up a lab where they do: tartan lab up --uplinks N"
             )));
         }
-        let index = state.take_number(&name)?;
+        let index = state.allocate_index(&name)?;
         let (mut addresses, mut networks) = (Vec::new(), Vec::new());
         for layout in state.layout().by_family() {
             addresses.push(layout.address_on(layout.link_by(index, uplink), index)?.address());
@@ -204,7 +204,7 @@ fn network_behind(family: Family, index: u32) -> Result<InterfaceAddress> {
 
 /// Returns the BGP identifier of the router with this index. It is unique within the lab.
 fn router_id(index: u32) -> Ipv4Addr {
-    Ipv4Addr::from_bits(FIRST_BEHIND.to_bits() + 256 * index)
+    Ipv4Addr::from_bits(ROUTER_NETWORKS_BASE.to_bits() + 256 * index)
 }
 
 /// Creates a router's namespace and starts its daemons. `network_as` is the AS number in the lab's ClusterNetwork.
@@ -230,20 +230,22 @@ pub(crate) fn start(lab: &LabName, router: &Router, network_as: u32) -> Result<(
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
         Ok(())
     };
-    for Daemon { mut command, socket, orders } in Setup::new(&state, router, node_as, folder)?.daemons()? {
+    for Daemon { mut command, socket, startup_commands } in
+        Setup::new(&state, router, node_as, folder)?.daemons()?
+    {
         logged(command.current_dir("/").process_group(0))?;
         spawn_in(netns.as_fd(), &mut command)?;
         let is_ready = || socket.as_ref().is_none_or(|socket| UnixStream::connect(socket).is_ok());
-        let mut is_done = process::wait_until(ANSWER, is_ready);
-        for mut order in orders {
+        let mut is_done = process::wait_until(RESPONSE_TIMEOUT, is_ready);
+        for mut order in startup_commands {
             logged(&mut order)?;
             // Retry, because the daemon may listen on its socket before it accepts commands.
             let is_taken = || order.status().is_ok_and(|status| status.success());
-            is_done = is_done && process::wait_until(ANSWER, is_taken);
+            is_done = is_done && process::wait_until(RESPONSE_TIMEOUT, is_taken);
         }
         if !is_done {
             let program = Path::new(command.get_program()).display();
-            let error = anyhow!("{program} did not respond within {} s", ANSWER.as_secs());
+            let error = anyhow!("{program} did not respond within {} s", RESPONSE_TIMEOUT.as_secs());
             return Err(agent::with_log(lab, &router.name, &error));
         }
     }
@@ -256,7 +258,7 @@ struct Daemon {
     /// The socket that the daemon listens on once it is ready. `None` if readiness cannot be observed.
     socket: Option<PathBuf>,
     /// Commands to run after startup, for settings that the configuration file cannot express.
-    orders: Vec<Command>,
+    startup_commands: Vec<Command>,
 }
 
 /// The inputs for generating the configuration of a router's daemons.
@@ -404,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn daemons_take_every_node_of_the_link() {
+    fn daemon_configs_accept_every_node_on_the_link() {
         type Write = fn(&Setup<'_>) -> String;
         let daemons: [(Write, [&str; 2]); 4] = [
             (bird::config, ["neighbor range 172.30.0.0/16 as 64512;", "route 198.19.1.0/24"]),
@@ -421,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn the_guide_changes_what_is_there() {
+    fn guide_commands_match_the_generated_configs() {
         let guide = include_str!("../../../docs/guides/lab.md");
         for (config, text, command) in [
             (written(bird::config), "passive on;", "sed -i 's/passive on;/"),

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_source_of_a_mount_is_read_at_its_point_only() {
+    fn mount_source_requires_exact_mount_point() {
         let line = "58 22 0:41 / /run/netns rw,nosuid shared:7 - tmpfs tartan-lab rw,size=1024k";
         assert_eq!(source_at(line, Path::new("/run/netns")).as_deref(), Some("tartan-lab"));
         assert_eq!(source_at(line, Path::new("/run")), None);

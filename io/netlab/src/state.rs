@@ -27,7 +27,7 @@ pub const MAX_NODES: u32 = 500;
 /// Maximum number of pods in a lab.
 pub const MAX_PODS: u32 = 5000;
 /// Maximum size of the state file: 16 MiB.
-const MAX_FILE: u64 = 16 << 20;
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// A lab's state, as stored in `lab.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,7 +207,7 @@ impl State {
     ///
     /// # Errors
     /// Fails if the name is taken, or if all [`MAX_NODES`] indexes have been used.
-    pub(crate) fn take_number(&mut self, name: &LabNode) -> Result<u32> {
+    pub(crate) fn allocate_index(&mut self, name: &LabNode) -> Result<u32> {
         let (lab, nodes) = (&self.name, self.nodes.iter().map(|node| &node.name));
         if nodes.chain(self.router_names()).any(|other| other == name) {
             bail!(Usage(format!("lab {lab}: node or router {name} already exists; choose another name")));
@@ -244,7 +244,7 @@ pub fn exists(lab: &LabName) -> bool {
 /// Fails if the lab is not up, or if its state file is unreadable.
 pub fn load(lab: &LabName) -> Result<State> {
     let path = path(lab);
-    let too_long = fs::metadata(&path).is_ok_and(|file| file.len() > MAX_FILE);
+    let too_long = fs::metadata(&path).is_ok_and(|file| file.len() > MAX_FILE_BYTES);
     if too_long {
         bail!("{}: longer than 16 MiB; take the lab down: tartan lab down --lab {lab}", path.display());
     }

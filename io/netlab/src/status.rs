@@ -19,7 +19,7 @@ use crate::router::Router;
 use crate::state::{self, NodeState, State};
 
 /// Time after which an agent that has not replied counts as unresponsive.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A row of `tartan lab list`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -120,17 +120,18 @@ fn row(name: LabName) -> Result<LabRow> {
 
 /// One agent's health and endpoints. Has default values if the agent does not reply.
 #[derive(Default)]
-struct Answers {
+struct AgentReport {
     healthy: bool,
     endpoints: Vec<EndpointRow>,
 }
 
-fn ask_all(state: &State) -> Vec<Answers> {
+fn ask_all(state: &State) -> Vec<AgentReport> {
     let ask = |node: &NodeState| {
-        let status: Result<Status> = agent::ask(&state.name, &node.name, &Request::Status, ANSWER);
-        let Ok(status) = status else { return Answers::default() };
-        let endpoints = agent::ask(&state.name, &node.name, &Request::Endpoints, ANSWER).unwrap_or_default();
-        Answers { healthy: status.healthy, endpoints }
+        let status: Result<Status> = agent::ask(&state.name, &node.name, &Request::Status, RESPONSE_TIMEOUT);
+        let Ok(status) = status else { return AgentReport::default() };
+        let endpoints =
+            agent::ask(&state.name, &node.name, &Request::Endpoints, RESPONSE_TIMEOUT).unwrap_or_default();
+        AgentReport { healthy: status.healthy, endpoints }
     };
     thread::scope(|scope| {
         let asked: Vec<_> = state.nodes.iter().map(|node| scope.spawn(move || ask(node))).collect();

@@ -28,11 +28,11 @@ use crate::{process, random, wire};
 pub const MAX_MEMBERS: u32 = 5;
 /// Client port of the first etcd member. The ports of each further member are 10 higher.
 const PORT: u32 = 2379;
-/// Maximum times for etcd to become healthy (`START`) and to exit (`STOP`).
-const START: Duration = Duration::from_secs(30);
-const STOP: Duration = Duration::from_secs(5);
+/// Maximum times for etcd to become healthy (`START_TIMEOUT`) and to exit (`STOP_TIMEOUT`).
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one etcd health check.
-const ASK: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The kind of datastore that a lab uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -127,7 +127,7 @@ impl LabStore {
 pub fn stop(lab: &LabName) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
-    gather("etcd is not completely stopped", of_etcd(&state)?.iter().map(|member| member.end()))
+    gather("etcd is not completely stopped", etcd_members(&state)?.iter().map(|member| member.end()))
 }
 
 /// Starts the lab's etcd.
@@ -137,7 +137,7 @@ pub fn stop(lab: &LabName) -> Result<()> {
 pub fn start(lab: &LabName) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
-    of_etcd(&state)?;
+    etcd_members(&state)?;
     state.store.start(lab, state.underlay)
 }
 
@@ -148,7 +148,7 @@ pub fn start(lab: &LabName) -> Result<()> {
 pub fn wipe(lab: &LabName) -> Result<()> {
     require_root()?;
     let state = state::load(lab)?;
-    let members = of_etcd(&state)?;
+    let members = etcd_members(&state)?;
     let ran = members.iter().any(|member| member.pid().is_some());
     gather(
         "etcd is not completely wiped",
@@ -157,7 +157,7 @@ pub fn wipe(lab: &LabName) -> Result<()> {
     if ran { state.store.start(lab, state.underlay) } else { Ok(()) }
 }
 
-fn of_etcd(state: &State) -> Result<Vec<Member<'_>>> {
+fn etcd_members(state: &State) -> Result<Vec<Member<'_>>> {
     if !matches!(state.store, LabStore::Etcd(_)) {
         let name = &state.name;
         bail!(Usage(format!(
@@ -253,18 +253,24 @@ impl Member<'_> {
 
     /// Waits until the member reports that it is healthy.
     fn wait(&self) -> Result<()> {
-        let serves = process::wait_until(START, || self.is_healthy().unwrap_or(false));
+        let serves = process::wait_until(START_TIMEOUT, || self.is_healthy().unwrap_or(false));
         if !serves {
-            bail!("{} is not ready after {} s; see {}", self.name(), START.as_secs(), self.log().display());
+            bail!(
+                "{} is not ready after {} s; see {}",
+                self.name(),
+                START_TIMEOUT.as_secs(),
+                self.log().display()
+            );
         }
         Ok(())
     }
 
     fn is_healthy(&self) -> Result<bool> {
         let namespace = wire::open(&self.lab.netns(WIRE))?;
-        let mut stream =
-            netns::run_in(namespace.as_fd(), || TcpStream::connect_timeout(&self.client(), ASK))??;
-        stream.set_read_timeout(Some(ASK))?;
+        let mut stream = netns::run_in(namespace.as_fd(), || {
+            TcpStream::connect_timeout(&self.client(), HEALTH_CHECK_TIMEOUT)
+        })??;
+        stream.set_read_timeout(Some(HEALTH_CHECK_TIMEOUT))?;
         stream.write_all(b"GET /health HTTP/1.0\r\nHost: etcd\r\n\r\n")?;
         let mut answer = String::new();
         stream.take(4096).read_to_string(&mut answer)?;
@@ -273,7 +279,7 @@ impl Member<'_> {
 
     fn end(&self) -> Result<()> {
         if let Some(pid) = self.pid()
-            && !process::end(pid, self.namespace()?, Signal::SIGTERM, STOP)
+            && !process::end(pid, self.namespace()?, Signal::SIGTERM, STOP_TIMEOUT)
         {
             bail!("{} (process {pid}) did not exit, even after SIGKILL", self.name());
         }

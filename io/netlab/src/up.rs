@@ -27,14 +27,14 @@ use crate::wire::Layout;
 use crate::{agent, cni, demo, network, parallel, shared, wire};
 
 /// Number of pods that are created in parallel.
-const PODS_AT_ONCE: usize = 16;
-/// Base timeout for the agents to become ready. `PATIENCE_PER_NODE` is added for each node.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PATIENCE_PER_NODE: Duration = Duration::from_millis(500);
+const PARALLEL_PODS: usize = 16;
+/// Base timeout for the agents to become ready. `READY_TIMEOUT_PER_NODE` is added for each node.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const READY_TIMEOUT_PER_NODE: Duration = Duration::from_millis(500);
 /// Timeout for writing the lab's ClusterNetwork to the store.
-const APPLY: Duration = Duration::from_secs(20);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before applying the ClusterNetwork again if the agent was not ready.
-const AGAIN: Duration = Duration::from_millis(50);
+const APPLY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Options for a new lab.
 #[derive(Debug, Clone)]
@@ -80,13 +80,13 @@ pub fn up(options: &Options, programs: &Programs) -> Result<State> {
     let network = check(options)?;
     claim(&options.lab)?;
     let interruption = Interruption::watch()?;
-    let built =
-        Building { options, programs, interruption: &interruption, progress: Progress::new() }.build(network);
+    let built = LabBuilder { options, programs, interruption: &interruption, progress: Progress::new() }
+        .build(network);
     match built {
         Err(error) if options.keep && !error.is::<Interrupted>() => Err(error),
         // After a signal, report the interruption instead of the error that it may have caused.
         Err(error) => {
-            let error = if interruption.came() { Interrupted.into() } else { error };
+            let error = if interruption.is_signaled() { Interrupted.into() } else { error };
             match down(&options.lab) {
                 Ok(_) => Err(error),
                 Err(also) => Err(error.context(format!("{also:#}"))),
@@ -147,14 +147,14 @@ fn claim(lab: &LabName) -> Result<()> {
     Ok(())
 }
 
-struct Building<'a> {
+struct LabBuilder<'a> {
     options: &'a Options,
     programs: &'a Programs,
     interruption: &'a Interruption,
     progress: Progress,
 }
 
-impl Building<'_> {
+impl LabBuilder<'_> {
     fn build(&self, network: Object) -> Result<State> {
         let nodes = self.nodes()?;
         self.make_nodes(&nodes)?;
@@ -232,7 +232,7 @@ impl Building<'_> {
             self.progress.tick();
         }
         let Some(NodeState { name: first, .. }) = nodes.first() else { return Ok(()) };
-        agent::wait_for_answer(lab, first, PATIENCE, &|| self.interruption.check())?;
+        agent::wait_for_answer(lab, first, READY_TIMEOUT, &|| self.interruption.check())?;
         let mut objects = racks::objects(&state::load(lab)?)?;
         objects.push(network);
         self.apply(first, objects)
@@ -243,15 +243,15 @@ impl Building<'_> {
     /// Applies objects through a node's agent. Retries on `TryAgain`, because an agent accepts requests before it has created
     /// its gossip mesh.
     fn apply(&self, node: &LabNode, objects: Vec<Object>) -> Result<()> {
-        let (request, deadline) = (Request::Apply { objects }, Instant::now() + APPLY);
+        let (request, deadline) = (Request::Apply { objects }, Instant::now() + APPLY_TIMEOUT);
         let is_early = |error: &Error| {
             let failure = error.downcast_ref::<Failure>();
             failure.is_some_and(|failure| failure.code == FailureCode::TryAgain) && Instant::now() < deadline
         };
         loop {
             self.interruption.check()?;
-            match agent::ask::<Vec<Applied>>(&self.options.lab, node, &request, APPLY) {
-                Err(error) if is_early(&error) => sleep(AGAIN),
+            match agent::ask::<Vec<Applied>>(&self.options.lab, node, &request, APPLY_TIMEOUT) {
+                Err(error) if is_early(&error) => sleep(APPLY_RETRY_INTERVAL),
                 other => return other.map(drop),
             }
         }
@@ -276,7 +276,7 @@ impl Building<'_> {
             return Ok(());
         }
         self.progress.step(pods.len(), &format!("adding {} pods through the plugin", pods.len()));
-        parallel::each(pods, PODS_AT_ONCE, |new| {
+        parallel::each(pods, PARALLEL_PODS, |new| {
             self.interruption.check()?;
             pod::add(lab, &new, self.programs).map_err(|error| agent::with_log(lab, &new.node, &error))?;
             self.progress.tick();
@@ -322,32 +322,32 @@ pub(crate) fn prepare(
 
 /// Returns the timeout for the agents of this many nodes to discover each other.
 pub(crate) fn patience(nodes: usize) -> Duration {
-    PATIENCE + PATIENCE_PER_NODE * nodes as u32
+    READY_TIMEOUT + READY_TIMEOUT_PER_NODE * nodes as u32
 }
 
 /// Detects a request to stop: SIGINT (Ctrl-C), SIGTERM or SIGHUP.
 struct Interruption {
-    came: Arc<AtomicBool>,
+    is_signaled: Arc<AtomicBool>,
     signals: Vec<signal_hook::SigId>,
 }
 
 impl Interruption {
     fn watch() -> Result<Interruption> {
-        let came = Arc::new(AtomicBool::new(false));
+        let is_signaled = Arc::new(AtomicBool::new(false));
         let signals = [SIGINT, SIGTERM, SIGHUP]
-            .map(|signal| signal_hook::flag::register(signal, Arc::clone(&came)))
+            .map(|signal| signal_hook::flag::register(signal, Arc::clone(&is_signaled)))
             .into_iter()
             .collect::<Result<_, _>>()
             .context("cannot watch for signals")?;
-        Ok(Interruption { came, signals })
+        Ok(Interruption { is_signaled, signals })
     }
 
-    fn came(&self) -> bool {
-        self.came.load(Ordering::Relaxed)
+    fn is_signaled(&self) -> bool {
+        self.is_signaled.load(Ordering::Relaxed)
     }
 
     fn check(&self) -> Result<()> {
-        if self.came() { Err(Interrupted.into()) } else { Ok(()) }
+        if self.is_signaled() { Err(Interrupted.into()) } else { Ok(()) }
     }
 }
 

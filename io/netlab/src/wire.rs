@@ -180,7 +180,7 @@ pub(crate) fn plug_rack_router(
     let spine = Plug { link: SPINE, port: port(index), interface: INTERFACE.into() };
     spine.connect(wire.as_fd(), router.as_fd(), index, 0, layout)?;
     let down = Plug { link: rack, port: port_of(index, 1), interface: "eth1".into() };
-    let (mut on_router, interface) = down.lay(wire.as_fd(), router.as_fd(), index)?;
+    let (mut on_router, interface) = down.create_veth(wire.as_fd(), router.as_fd(), index)?;
     let mut on_wire = Rtnl::open_in(wire.as_fd())?;
     for layout in layout.by_family() {
         on_router.add_address(&interface, layout.router(rack)?)?;
@@ -256,7 +256,7 @@ impl Plug {
         metric: u32,
         layout: Layout,
     ) -> Result<()> {
-        let (mut on_node, interface) = self.lay(wire, node, index)?;
+        let (mut on_node, interface) = self.create_veth(wire, node, index)?;
         for layout in layout.by_family() {
             on_node.add_address(&interface, layout.address_on(self.link, index)?)?;
             on_node.add_route_with_metric(None, layout.router(self.link)?.address(), metric)?;
@@ -265,7 +265,7 @@ impl Plug {
     }
 
     /// Creates the veth pair. Returns an rtnetlink socket in the node's namespace, and the name of the node's interface.
-    fn lay(&self, wire: BorrowedFd<'_>, node: BorrowedFd<'_>, index: u32) -> Result<(Rtnl, IfName)> {
+    fn create_veth(&self, wire: BorrowedFd<'_>, node: BorrowedFd<'_>, index: u32) -> Result<(Rtnl, IfName)> {
         let bridge = link(&bridge(self.link))?;
         let (port, interface) = (link(&self.port)?, link(&self.interface)?);
         let mut on_wire = Rtnl::open_in(wire)?;
@@ -399,7 +399,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_have_addresses_that_tell_their_number() {
+    fn node_address_is_derived_from_its_index() {
         let address = |underlay, index| one(underlay).node_address(index).unwrap().to_string();
         assert_eq!(address(Family::Ipv4, 0), "172.30.0.1/16");
         assert_eq!(address(Family::Ipv4, 251), "172.30.1.2/16");
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn the_router_is_at_the_top() {
+    fn router_has_the_second_to_last_address() {
         assert_eq!(one(Family::Ipv4).router(0).unwrap().to_string(), "172.30.255.254/16");
         assert_eq!(one(Family::Ipv6).router(0).unwrap().to_string(), "fd00:30::ffff:ffff:ffff:fffe/64");
     }

@@ -113,7 +113,7 @@ fn wire_connects_nodes_and_outside() {
 }
 
 #[test]
-fn the_matrix_tells_who_does_not_reach_whom() {
+fn matrix_reports_unreachable_pairs() {
     let lab = Lab::with_nodes("partial", Family::Ipv4, 2);
     let first = lab.subject("n1", &["172.30.0.1".parse().unwrap()]);
     // Two subjects must be unreachable: one has an unused address, and at the other's address a different pod answers.

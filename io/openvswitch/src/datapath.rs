@@ -12,7 +12,7 @@ use tartan_model::{IfName, Mtu};
 use crate::OvsError;
 use crate::flows::{Flow, FlowId, TO_BRIDGE, TO_NODES, flows};
 use crate::message::{Attributes, find, number};
-use crate::socket::{Ask, GenericNetlink};
+use crate::socket::{GenericNetlink, RequestKind};
 
 /// Names of the datapath's ports: the VXLAN port to other nodes, and the datapath's end of the veth pair to the bridge.
 const NODES: &str = "tartan-vx";
@@ -43,12 +43,12 @@ const FLOW_KEY: u16 = 1;
 const FLOW_ACTIONS: u16 = 2;
 const FLOW_MASK: u16 = 7;
 const FLOW_ID: u16 = 9;
-const FLOW_ANSWER: u16 = 10;
+const FLOW_ID_FLAGS: u16 = 10;
 const ONLY_ID: u32 = 7;
 /// Size of the header before the attributes (`struct ovs_header`). It holds the interface index of the datapath's device.
 const HEADER: usize = 4;
 /// Upcall port ID that disables upcalls: frames that match no flow are not sent to any process.
-const NOBODY: u32 = 0;
+const NO_UPCALLS: u32 = 0;
 
 /// Handle to this node's datapath. The datapath stays in the kernel when the handle is dropped.
 pub struct Datapath {
@@ -98,7 +98,7 @@ impl Datapath {
     }
 
     /// Makes the next [`Datapath::set`] reread the kernel's state, which another process may have changed.
-    pub fn distrust(&mut self) {
+    pub fn invalidate_cached_state(&mut self) {
         self.ready = None;
     }
 
@@ -112,7 +112,7 @@ impl Datapath {
             None => self.remove(),
         };
         if outcome.is_err() {
-            self.distrust();
+            self.invalidate_cached_state();
         }
         outcome
     }
@@ -160,7 +160,7 @@ impl Datapath {
             Some(index) => index,
             None => {
                 let new = Attributes::default().text(DATAPATH_NAME, Datapath::NAME);
-                let new = new.number(DATAPATH_UPCALLS, NOBODY);
+                let new = new.number(DATAPATH_UPCALLS, NO_UPCALLS);
                 self.ask(self.families.datapath, NEW, 0, &new).map_err(refused("create a datapath"))?;
                 self.find()?.ok_or(OvsError::NoModule)?
             }
@@ -168,7 +168,7 @@ impl Datapath {
         self.join_bridge(setup)?;
         self.make_port(index, BRIDGE, TO_BRIDGE, KIND_DEVICE, None)?;
         self.make_port(index, NODES, TO_NODES, KIND_VXLAN, Some(setup.port))?;
-        self.look_at_flows(index, wanted)?;
+        self.reconcile_flows(index, wanted)?;
         let DatapathSetup { link, port, mtu, .. } = setup;
         self.ready = Some(Ready { index, link: link.clone(), port: *port, mtu: *mtu });
         Ok(index)
@@ -209,7 +209,7 @@ impl Datapath {
             }
             self.ask(self.families.port, DELETE, index, &named).map_err(refused("remove a port"))?;
         }
-        let new = named.number(PORT_NUMBER, number).number(PORT_KIND, kind).number(PORT_UPCALLS, NOBODY);
+        let new = named.number(PORT_NUMBER, number).number(PORT_KIND, kind).number(PORT_UPCALLS, NO_UPCALLS);
         let new = options.iter().fold(new, |new, options| new.nested(PORT_OPTIONS, options));
         self.ask(self.families.port, NEW, index, &new).map_err(refused("add a port"))?;
         Ok(())
@@ -217,10 +217,10 @@ impl Datapath {
 
     /// Removes the flows that the kernel has lost from `known`, and deletes unwanted flows from the kernel. Wanted flows from a
     /// previous agent stay until they are overwritten, so no frame is lost.
-    fn look_at_flows(&mut self, index: u32, wanted: &BTreeMap<FlowId, Flow>) -> Result<(), OvsError> {
-        let ids = Attributes::default().number(FLOW_ANSWER, ONLY_ID);
+    fn reconcile_flows(&mut self, index: u32, wanted: &BTreeMap<FlowId, Flow>) -> Result<(), OvsError> {
+        let ids = Attributes::default().number(FLOW_ID_FLAGS, ONLY_ID);
         let body = [&index.to_ne_bytes()[..], ids.bytes()].concat();
-        let answers = self.netlink.ask(self.families.flow, GET, &body, Ask::All);
+        let answers = self.netlink.ask(self.families.flow, GET, &body, RequestKind::All);
         let (mut there, mut strange) = (BTreeSet::new(), Vec::new());
         for answer in answers.map_err(refused("list flows"))? {
             let answer = answer.get(HEADER..).unwrap_or_default();
@@ -275,7 +275,7 @@ impl Datapath {
 
     fn ask(&mut self, family: u16, command: u8, index: u32, body: &Attributes) -> io::Result<Vec<Vec<u8>>> {
         let body = [&index.to_ne_bytes()[..], body.bytes()].concat();
-        self.netlink.ask(family, command, &body, Ask::One)
+        self.netlink.ask(family, command, &body, RequestKind::One)
     }
 }
 

@@ -150,7 +150,11 @@ mod tests {
     #[test]
     fn a_frame_to_a_known_address_goes_to_its_node() {
         let flows = flows(&setup(2)).unwrap();
-        assert_eq!(flows.len(), 4, "one unicast flow, one flood flow, and one inbound flow per address family");
+        assert_eq!(
+            flows.len(),
+            4,
+            "one unicast flow, one flood flow, and one inbound flow per address family"
+        );
         let flow = &flows[&id(2, "02:00:00:00:00:02".parse().unwrap(), 0)];
         if cfg!(target_endian = "little") {
             assert_eq!(hex(&flow.key), "080003000200000010000400000000000000020000000002");
@@ -163,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_for_many_are_copied_as_often_as_a_flow_has_room() {
+    fn flood_targets_are_limited_by_the_action_buffer() {
         let copies = |flows: &BTreeMap<FlowId, Flow>| flows[&id(1, GROUP, 0)].actions.bytes().len();
         let (none, some) = (flows(&setup(0)).unwrap(), flows(&setup(MAX_FLOODS)).unwrap());
         assert_eq!(copies(&none), 0);

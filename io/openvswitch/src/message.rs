@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_are_found_again() {
+    fn attributes_round_trip() {
         let inner = Attributes::default().number(1, 7);
         let all = Attributes::default().text(3, "abcd").with(6, &[]).nested(4, &inner);
         assert_eq!(all.bytes().len(), 12 + 4 + 12);

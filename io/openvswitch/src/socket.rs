@@ -28,7 +28,7 @@ const DATAGRAM: usize = 64 << 10;
 
 /// The kind of a netlink request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum RequestKind {
     /// A request for one object, which the kernel acknowledges.
     One,
     /// A dump of all objects of a kind.
@@ -54,7 +54,7 @@ impl GenericNetlink {
     /// Resolves a family name to its ID. The query also loads the family's kernel module.
     pub(crate) fn family(&mut self, name: &str) -> io::Result<u16> {
         let body = Attributes::default().text(FAMILY_NAME, name);
-        let answers = self.ask(CONTROLLER, GET_FAMILY, body.bytes(), Ask::One)?;
+        let answers = self.ask(CONTROLLER, GET_FAMILY, body.bytes(), RequestKind::One)?;
         let id = answers.first().and_then(|answer| find(answer, FAMILY_ID)?.first_chunk().copied());
         id.map(u16::from_ne_bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
@@ -65,10 +65,10 @@ impl GenericNetlink {
         family: u16,
         command: u8,
         body: &[u8],
-        ask: Ask,
+        ask: RequestKind,
     ) -> io::Result<Vec<Vec<u8>>> {
         self.sequence = self.sequence.wrapping_add(1);
-        let flags = REQUEST | if ask == Ask::All { DUMP } else { ACKNOWLEDGE };
+        let flags = REQUEST | if ask == RequestKind::All { DUMP } else { ACKNOWLEDGE };
         let length = (HEADER + GENERIC + body.len()) as u32;
         let request = [
             &length.to_ne_bytes()[..],

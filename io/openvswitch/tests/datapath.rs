@@ -65,7 +65,7 @@ fn mac(number: u8) -> Mac {
 }
 
 #[test]
-fn frames_pass_between_datapaths_without_a_program() {
+fn datapaths_forward_frames_without_userspace() {
     let nodes = [1, 2].map(Node::new);
     let [one, two] = &nodes;
     if matches!(one.inside(Datapath::open), Err(OvsError::NoModule)) {
@@ -102,7 +102,7 @@ fn frames_pass_between_datapaths_without_a_program() {
     let mut setup = one.setup("192.0.2.2".parse().unwrap());
     one.inside(|| datapath.set(Some(&setup))).unwrap();
     assert!(one.ip("link delete tartan.7"));
-    datapath.distrust();
+    datapath.invalidate_cached_state();
     one.inside(|| datapath.set(Some(&setup))).unwrap();
     assert!(one.ip("address add 10.32.0.1/24 dev tartan.7") && one.reaches("10.32.0.2", "10"));
     setup.remote_macs.clear();

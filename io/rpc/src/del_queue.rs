@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_pushed_is_listed_and_what_is_no_del_is_not() {
+    fn lists_pushed_requests_and_skips_invalid_files() {
         let folder = tempfile::tempdir().unwrap();
         let queue = DelQueue::beside(&folder.path().join("tartand.sock"));
         assert!(queue.list().is_empty());

@@ -81,14 +81,10 @@ pub enum RpcError {
     },
     /// A file that is not a socket exists at the socket's path.
     #[error("{} exists and is not a socket; move it away", path.display())]
-    NotASocket {
-        path: PathBuf,
-    },
+    NotASocket { path: PathBuf },
     /// The path has no parent directory or no file name.
     #[error("{:?} is not a valid socket path: expected a file in a directory", path.display())]
-    Path {
-        path: PathBuf,
-    },
+    Path { path: PathBuf },
     /// A file operation failed.
     #[error("cannot {action} {}", path.display())]
     File {

@@ -36,9 +36,9 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub const DRAIN: Duration = Duration::from_secs(5);
 
 /// Stack size of a connection's thread, in bytes. Requests nest at most 128 levels deep (serde_json's limit).
-const STACK: usize = 1 << 20;
+const STACK_BYTES: usize = 1 << 20;
 /// Delay before the next accept when the process is out of file descriptors or threads.
-const REST: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The agent's request handler.
 pub trait Handler: Send + Sync {
@@ -97,7 +97,7 @@ impl Server {
         DirBuilder::new().recursive(true).mode(0o755).create(folder).map_err(file("create", folder))?;
         // Two agents that start at once must not both find a stale socket.
         let _lock = lock(folder)?;
-        make_way(path)?;
+        check_path_is_free(path)?;
         let mut hidden = std::ffi::OsString::from(".");
         hidden.push(name);
         bind_beside(path, &folder.join(hidden))
@@ -116,7 +116,7 @@ impl Server {
     pub fn serve(self, handler: Arc<dyn Handler>) -> Result<Serving, RpcError> {
         let Server { listener, name } = self;
         let listener = Arc::new(listener);
-        let slots = Arc::new(Slots::new(room()));
+        let slots = Arc::new(Slots::new(connection_limit()));
         let accepting = thread::Builder::new()
             .name("rpc".into())
             .spawn({
@@ -164,10 +164,10 @@ impl Drop for SocketName {
 
 /// Returns the number of connections that the file descriptor limit allows. Each needs one descriptor, and a CNI ADD brings a
 /// second one.
-fn room() -> usize {
+fn connection_limit() -> usize {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
-    let room = limit.saturating_sub(SPARE_DESCRIPTORS) / 2;
-    usize::try_from(room).unwrap_or(MAX_CONNECTIONS).clamp(1, MAX_CONNECTIONS)
+    let connection_limit = limit.saturating_sub(SPARE_DESCRIPTORS) / 2;
+    usize::try_from(connection_limit).unwrap_or(MAX_CONNECTIONS).clamp(1, MAX_CONNECTIONS)
 }
 
 /// Locks a directory against other processes that bind a socket in it. Dropping the result releases the lock.
@@ -177,7 +177,7 @@ fn lock(folder: &Path) -> Result<Flock<File>, RpcError> {
 }
 
 /// Checks that `path` does not exist, or is a stale socket that no process listens on.
-fn make_way(path: &Path) -> Result<(), RpcError> {
+fn check_path_is_free(path: &Path) -> Result<(), RpcError> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(file("inspect", path)(error)),
@@ -240,7 +240,7 @@ fn accept(listener: &UnixListener, slots: &Arc<Slots>, handler: &Arc<dyn Handler
                 if !std::mem::replace(&mut said, true) {
                     tracing::warn!(%error, "cannot handle a client connection");
                 }
-                thread::sleep(REST);
+                thread::sleep(ACCEPT_RETRY_DELAY);
             }
         }
     }
@@ -251,7 +251,7 @@ fn start(stream: UnixStream, slot: Slot, handler: Arc<dyn Handler>) -> io::Resul
         let _slot = slot;
         serve(Client(Arc::new(stream)), handler.as_ref());
     };
-    thread::Builder::new().name("rpc-request".into()).stack_size(STACK).spawn(run).map(drop)
+    thread::Builder::new().name("rpc-request".into()).stack_size(STACK_BYTES).spawn(run).map(drop)
 }
 
 fn serve(client: Client, handler: &dyn Handler) {
@@ -273,14 +273,15 @@ fn request(stream: &UnixStream) -> Result<(Request, Option<OwnedFd>), Failure> {
     if peer.uid() != 0 && peer.uid() != geteuid().as_raw() {
         return Err(refusal(format!("user {} may not use the agent's API: root is required", peer.uid())));
     }
-    let (line, netns) = wire::receive(stream, Instant::now() + REQUEST_TIMEOUT).map_err(complaint)?;
+    let (line, netns) =
+        wire::receive(stream, Instant::now() + REQUEST_TIMEOUT).map_err(failure_from_wire_error)?;
     let request = serde_json::from_slice(&line).map_err(|error| {
         refusal(format!("the request cannot be read: {error}; check that both programs are the same release"))
     })?;
     Ok((request, netns))
 }
 
-fn complaint(error: WireError) -> Failure {
+fn failure_from_wire_error(error: WireError) -> Failure {
     match error {
         WireError::Timeout => {
             refusal(format!("no complete request received within {} s", REQUEST_TIMEOUT.as_secs()))

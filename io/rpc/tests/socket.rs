@@ -16,7 +16,7 @@ use tartan_api::rpc::{Answer, MAX_MESSAGE, Request};
 use tartan_rpc::{Client, Handler, RpcError, Server, Serving, call};
 use tempfile::TempDir;
 
-const SOON: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handler that responds with the device and inode of the received file descriptor.
 struct Echo;
@@ -72,9 +72,9 @@ fn raw(path: &Path, bytes: &[u8]) -> String {
 fn a_descriptor_arrives_as_the_same_namespace() {
     let (_folder, path, _serving) = served();
     let netns = fs::File::open("/proc/self/ns/net").unwrap();
-    let answer = call(&path, &Request::Status, Some(netns.as_fd()), SOON).unwrap();
+    let answer = call(&path, &Request::Status, Some(netns.as_fd()), CALL_TIMEOUT).unwrap();
     assert_eq!(answer, Answer::Ok(json!(identity(&netns))));
-    assert_eq!(call(&path, &Request::Status, None, SOON).unwrap(), Answer::Ok(json!(null)));
+    assert_eq!(call(&path, &Request::Status, None, CALL_TIMEOUT).unwrap(), Answer::Ok(json!(null)));
 }
 
 #[test]
@@ -117,18 +117,18 @@ fn a_request_over_the_limit_is_refused() {
         kind: tartan_objects::object::ObjectKind::ClusterNetwork,
         name: "x".repeat(MAX_MESSAGE),
     };
-    let error = call(&path, &long, None, SOON).unwrap_err();
+    let error = call(&path, &long, None, CALL_TIMEOUT).unwrap_err();
     assert!(matches!(error, RpcError::LongRequest { .. }), "{error}");
 }
 
 #[test]
-fn a_slow_client_does_not_hold_up_others_and_is_sent_away() {
+fn slow_client_times_out_without_blocking_others() {
     let (_folder, path, _serving) = served();
     let mut slow = UnixStream::connect(&path).unwrap();
     slow.write_all(b"\"stat").unwrap();
     let started = Instant::now();
     // This call would time out if it had to wait for the slow client, which is allowed 10 s.
-    call(&path, &Request::Status, None, SOON).unwrap();
+    call(&path, &Request::Status, None, CALL_TIMEOUT).unwrap();
     // Sending an occasional byte does not extend the deadline.
     for _ in 0..3 {
         thread::sleep(Duration::from_secs(2));
@@ -141,7 +141,7 @@ fn a_slow_client_does_not_hold_up_others_and_is_sent_away() {
 }
 
 #[test]
-fn a_call_ends_when_its_time_is_over() {
+fn call_times_out() {
     let (asked, _) = mpsc::channel();
     let (_folder, path, _serving) = served_by(Slow { asked, time: Duration::from_secs(60) });
     let error = call(&path, &Request::Status, None, Duration::from_millis(100)).unwrap_err();
@@ -149,21 +149,22 @@ fn a_call_ends_when_its_time_is_over() {
 }
 
 #[test]
-fn an_agent_that_hangs_up_is_told_apart_from_one_that_is_not_there() {
+fn closed_connection_and_unreachable_agent_are_different_errors() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("s");
     let listener = UnixListener::bind(&path).unwrap();
     let server = thread::spawn(move || drop(listener.accept()));
-    let error = call(&path, &Request::Status, None, SOON).unwrap_err();
+    let error = call(&path, &Request::Status, None, CALL_TIMEOUT).unwrap_err();
     server.join().unwrap();
     assert!(matches!(error, RpcError::Broken { .. }), "{error}");
-    let error = call(&path, &Request::Status, None, SOON).unwrap_err();
+    let error = call(&path, &Request::Status, None, CALL_TIMEOUT).unwrap_err();
     assert!(matches!(error, RpcError::Unreachable { .. }), "{error}");
 }
 
 #[test]
 fn a_missing_socket_is_explained() {
-    let error = call(Path::new("/nonexistent/tartand.sock"), &Request::Status, None, SOON).unwrap_err();
+    let error =
+        call(Path::new("/nonexistent/tartand.sock"), &Request::Status, None, CALL_TIMEOUT).unwrap_err();
     assert_eq!(
         error.to_string(),
         "cannot reach the agent at /nonexistent/tartand.sock: No such file or directory; is tartand running? \
@@ -172,9 +173,9 @@ fn a_missing_socket_is_explained() {
 }
 
 #[test]
-fn errors_about_an_agent_of_a_lab_do_not_lead_to_systemd() {
+fn lab_agent_errors_do_not_mention_systemd() {
     let path = Path::new(tartan_rpc::LABS).join("t-none/n2/tartand.sock");
-    let missing = call(&path, &Request::Status, None, SOON).unwrap_err().to_string();
+    let missing = call(&path, &Request::Status, None, CALL_TIMEOUT).unwrap_err().to_string();
     assert!(missing.ends_with(": tartan lab status --lab t-none"), "{missing}");
     let silent = RpcError::Timeout { path, seconds: 1 }.to_string();
     assert!(silent.ends_with("`tail /run/tartan-lab/t-none/n2/tartand.log`"), "{silent}");
@@ -198,14 +199,14 @@ fn a_stale_socket_is_replaced() {
     fs::create_dir(folder.path().join(".s")).unwrap();
     drop(UnixListener::bind(folder.path().join(".s/s")).unwrap());
     let serving = Server::bind(&path).unwrap().serve(Arc::new(Echo)).unwrap();
-    call(serving.path(), &Request::Status, None, SOON).unwrap();
+    call(serving.path(), &Request::Status, None, CALL_TIMEOUT).unwrap();
 }
 
 #[test]
 fn a_live_socket_and_a_plain_file_are_left_alone() {
     let (folder, path, _serving) = served();
     assert!(matches!(Server::bind(&path).unwrap_err(), RpcError::InUse { .. }));
-    call(&path, &Request::Status, None, SOON).unwrap();
+    call(&path, &Request::Status, None, CALL_TIMEOUT).unwrap();
     let plain = folder.path().join("plain");
     fs::write(&plain, "mine").unwrap();
     assert!(matches!(Server::bind(&plain).unwrap_err(), RpcError::NotASocket { .. }));
@@ -213,7 +214,7 @@ fn a_live_socket_and_a_plain_file_are_left_alone() {
 }
 
 #[test]
-fn of_many_that_bind_at_once_one_wins() {
+fn only_one_concurrent_bind_succeeds() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("s");
     drop(UnixListener::bind(&path).unwrap());
@@ -227,18 +228,18 @@ fn of_many_that_bind_at_once_one_wins() {
 }
 
 #[test]
-fn shutdown_answers_what_is_being_served_and_unlinks() {
+fn shutdown_finishes_pending_requests_and_unlinks() {
     let (asked, is_asked) = mpsc::channel();
     let (_folder, path, serving) = served_by(Slow { asked, time: Duration::from_millis(300) });
     let answered = thread::spawn({
         let path = path.clone();
-        move || call(&path, &Request::Status, None, SOON)
+        move || call(&path, &Request::Status, None, CALL_TIMEOUT)
     });
-    is_asked.recv_timeout(SOON).unwrap();
+    is_asked.recv_timeout(CALL_TIMEOUT).unwrap();
     serving.shutdown();
     assert!(answered.join().unwrap().is_ok());
     assert!(!path.exists());
-    let error = call(&path, &Request::Status, None, SOON).unwrap_err();
+    let error = call(&path, &Request::Status, None, CALL_TIMEOUT).unwrap_err();
     assert!(matches!(error, RpcError::Unreachable { .. }), "{error}");
 }
 
@@ -248,7 +249,7 @@ fn shutdown_leaves_a_successors_socket() {
     fs::remove_file(&path).unwrap();
     let successor = Server::bind(&path).unwrap().serve(Arc::new(Echo)).unwrap();
     serving.shutdown();
-    call(successor.path(), &Request::Status, None, SOON).unwrap();
+    call(successor.path(), &Request::Status, None, CALL_TIMEOUT).unwrap();
 }
 
 /// A handler that reports `is_gone` twice: when the request arrives, and after waiting for the client to disconnect.
@@ -258,7 +259,7 @@ impl Handler for Watching {
     fn handle(&self, _: Request, _: Option<OwnedFd>, client: Client) -> Answer {
         let told = self.0.lock().unwrap();
         told.send(client.is_gone()).unwrap();
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + CALL_TIMEOUT;
         while !client.is_gone() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(5));
         }
@@ -268,16 +269,16 @@ impl Handler for Watching {
 }
 
 #[test]
-fn a_client_that_hangs_up_is_known_to_be_gone() {
+fn handler_detects_disconnected_client() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("s");
     let (tell, told) = mpsc::channel();
     let _serving = Server::bind(&path).unwrap().serve(Arc::new(Watching(Mutex::new(tell)))).unwrap();
     let mut client = UnixStream::connect(&path).unwrap();
     client.write_all(b"\"status\"\n").unwrap();
-    assert!(!told.recv_timeout(SOON).unwrap(), "the client is still connected");
+    assert!(!told.recv_timeout(CALL_TIMEOUT).unwrap(), "the client is still connected");
     drop(client);
-    assert!(told.recv_timeout(SOON).unwrap());
+    assert!(told.recv_timeout(CALL_TIMEOUT).unwrap());
 }
 
 #[test]
@@ -285,7 +286,7 @@ fn paths_that_do_not_fit_a_socket_address_work() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f".repeat(100)).join("g".repeat(100)).join("tartand.sock");
     let _serving = Server::bind(&path).unwrap().serve(Arc::new(Echo)).unwrap();
-    call(&path, &Request::Status, None, SOON).unwrap();
+    call(&path, &Request::Status, None, CALL_TIMEOUT).unwrap();
     assert!(matches!(Server::bind(&path).unwrap_err(), RpcError::InUse { .. }));
 }
 

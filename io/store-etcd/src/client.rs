@@ -19,43 +19,43 @@ use tonic_prost::ProstCodec;
 
 use crate::config::{ConfigError, EtcdFiles, EtcdUrl, Secrets};
 use crate::fault::{Fault, NO_USER};
-use crate::history::{Seen, marker_of};
+use crate::history::{ObservedHistory, marker_of};
 use crate::wire::{AuthenticateRequest, AuthenticateResponse, TxnRequest, TxnResponse, range};
 
 /// Timeout for establishing a connection.
-const CONNECT: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Overall timeout of a call, including retries.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that one endpoint has to respond before the next is tried. The last attempt may run until the call's deadline.
-pub(crate) const ATTEMPT: Duration = Duration::from_secs(2);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle time after which a keepalive ping is sent. etcd closes connections that ping more often than every 5 s
 /// (`--grpc-keepalive-min-time`).
-const SILENCE: Duration = Duration::from_secs(6);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(6);
 /// Timeout for the reply to a keepalive ping.
-const PING: Duration = Duration::from_secs(3);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a response in bytes. It must hold a full page of a listing with maximum-size values.
-pub(crate) const LARGEST: usize = 128 << 20;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 128 << 20;
 
 /// The etcd client that the store and its watches share.
 pub(crate) struct Client {
     pub(crate) url: EtcdUrl,
     files: EtcdFiles,
-    access: Lock<Arc<Access>>,
-    line: Mutex<Line>,
-    seen: Lock<Seen>,
+    access: Lock<Arc<ConnectionSettings>>,
+    line: Mutex<CurrentEndpoint>,
+    seen: Lock<ObservedHistory>,
     /// Notifies the watches when the store's history has been replaced, for example by a restore from backup.
     epoch: watch::Sender<u64>,
 }
 
 /// The settings for new connections: the secrets as last read from their files, and an endpoint for each host of the URL.
-struct Access {
+struct ConnectionSettings {
     secrets: Secrets,
     endpoints: Vec<Endpoint>,
 }
 
 /// The index of the endpoint in use, and the connection to it if one is open.
 #[derive(Default)]
-struct Line {
+struct CurrentEndpoint {
     at: usize,
     open: Option<Arc<Open>>,
 }
@@ -70,7 +70,7 @@ pub(crate) struct Open {
 }
 
 /// The result of a call. `repeated` is true if an earlier attempt may also have been executed.
-pub(crate) struct Called<T> {
+pub(crate) struct CallResult<T> {
     pub(crate) answer: T,
     pub(crate) repeated: bool,
 }
@@ -78,7 +78,7 @@ pub(crate) struct Called<T> {
 impl Open {
     /// Returns a gRPC client for one call on this connection.
     pub(crate) fn grpc(&self) -> Grpc<Channel> {
-        Grpc::new(self.channel.clone()).max_decoding_message_size(LARGEST)
+        Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
     }
 
     /// Adds the auth token, if there is one, to a request's metadata.
@@ -94,7 +94,7 @@ impl Open {
         match fault {
             // Authentication was enabled after this connection was opened without a token.
             Fault::Refused { endpoint, reason } if self.has_login && status.message().contains(NO_USER) => {
-                Fault::LoggedOut { endpoint, reason }
+                Fault::TokenRejected { endpoint, reason }
             }
             fault => fault,
         }
@@ -130,11 +130,11 @@ impl Open {
     }
 }
 
-impl Access {
-    fn new(url: &EtcdUrl, secrets: Secrets) -> Result<Access, ConfigError> {
+impl ConnectionSettings {
+    fn new(url: &EtcdUrl, secrets: Secrets) -> Result<ConnectionSettings, ConfigError> {
         let endpoints =
             url.endpoints.iter().map(|host| endpoint(url, host, &secrets)).collect::<Result<_, _>>()?;
-        Ok(Access { secrets, endpoints })
+        Ok(ConnectionSettings { secrets, endpoints })
     }
 
     /// Returns whether a client certificate is configured, or `None` if TLS is not used.
@@ -145,7 +145,7 @@ impl Access {
 
 impl Client {
     pub(crate) fn new(url: EtcdUrl, files: &EtcdFiles) -> Result<Client, ConfigError> {
-        let access = Access::new(&url, files.read()?)?;
+        let access = ConnectionSettings::new(&url, files.read()?)?;
         Ok(Client {
             url,
             files: files.clone(),
@@ -158,11 +158,15 @@ impl Client {
 
     /// Runs a transaction. All reads and writes are transactions because those are linearizable: a majority confirms them, so a
     /// response is never older than an earlier one.
-    pub(crate) async fn txn(&self, txn: TxnRequest, deadline: Instant) -> Result<Called<TxnResponse>, Fault> {
+    pub(crate) async fn txn(
+        &self,
+        txn: TxnRequest,
+        deadline: Instant,
+    ) -> Result<CallResult<TxnResponse>, Fault> {
         let floor = self.seen().floor();
-        let called: Called<TxnResponse> = self.call("/etcdserverpb.KV/Txn", txn, deadline).await?;
+        let called: CallResult<TxnResponse> = self.call("/etcdserverpb.KV/Txn", txn, deadline).await?;
         if let Some(header) = called.answer.header {
-            self.note(|seen| seen.hear(header, &floor));
+            self.note(|seen| seen.record_header(header, &floor));
         }
         Ok(called)
     }
@@ -174,7 +178,7 @@ impl Client {
         path: &'static str,
         message: Q,
         deadline: Instant,
-    ) -> Result<Called<R>, Fault>
+    ) -> Result<CallResult<R>, Fault>
     where
         Q: Message + Clone + 'static,
         R: Message + Default + 'static,
@@ -186,14 +190,15 @@ impl Client {
             let was_open = open.is_ok();
             let outcome = match open {
                 Ok(open) => {
-                    let until = if left == 0 { deadline } else { deadline.min(Instant::now() + ATTEMPT) };
+                    let until =
+                        if left == 0 { deadline } else { deadline.min(Instant::now() + ATTEMPT_TIMEOUT) };
                     self.ask(&open, path, message.clone(), until).await
                 }
                 Err(fault) => Err(fault),
             };
             match outcome {
-                Ok(answer) => return Ok(Called { answer, repeated }),
-                Err(fault) if !fault.may_pass() || left == 0 || Instant::now() >= deadline => {
+                Ok(answer) => return Ok(CallResult { answer, repeated }),
+                Err(fault) if !fault.is_retryable() || left == 0 || Instant::now() >= deadline => {
                     return Err(fault);
                 }
                 Err(_) => {
@@ -216,12 +221,12 @@ impl Client {
         R: Message + Default + 'static,
     {
         let start = Instant::now();
-        let late = || Fault::Late { endpoint: open.endpoint.clone(), patience: start.elapsed() };
+        let late = || Fault::NoResponse { endpoint: open.endpoint.clone(), waited: start.elapsed() };
         let outcome = match timeout_at(until, open.unary(path, message)).await {
             Ok(answer) => answer.map_err(|status| open.fault(&status)),
             Err(_) => Err(late()),
         };
-        if outcome.as_ref().is_err_and(Fault::may_pass) {
+        if outcome.as_ref().is_err_and(Fault::is_retryable) {
             self.leave(open).await;
         }
         outcome
@@ -230,7 +235,7 @@ impl Client {
     /// Returns the current connection, or opens a new one.
     pub(crate) async fn open(&self, deadline: Instant) -> Result<Arc<Open>, Fault> {
         let start = Instant::now();
-        let late = |endpoint: String| Fault::Late { endpoint, patience: start.elapsed() };
+        let late = |endpoint: String| Fault::NoResponse { endpoint, waited: start.elapsed() };
         let all = || self.url.endpoints.join(",");
         let mut line = timeout_at(deadline, self.line.lock()).await.map_err(|_| late(all()))?;
         if let Some(open) = &line.open {
@@ -258,11 +263,11 @@ impl Client {
 
     /// Rereads the secret files, so that renewed certificates and passwords are used without a restart. While the files are
     /// being replaced, one may be missing or a key may not match its certificate. The previous secrets are used in that case.
-    fn access(&self) -> Arc<Access> {
+    fn access(&self) -> Arc<ConnectionSettings> {
         let mut access = self.access.lock().unwrap_or_else(PoisonError::into_inner);
         if let Ok(secrets) = self.files.read()
             && secrets != access.secrets
-            && let Ok(renewed) = Access::new(&self.url, secrets)
+            && let Ok(renewed) = ConnectionSettings::new(&self.url, secrets)
         {
             *access = Arc::new(renewed);
         }
@@ -274,12 +279,13 @@ impl Client {
         let (Some(host), Some(endpoint)) = (self.url.endpoints.get(at), access.endpoints.get(at)) else {
             return Err(Fault::Ended);
         };
-        let late = |patience| Fault::Late { endpoint: host.clone(), patience };
-        let channel = timeout(CONNECT, endpoint.connect()).await.map_err(|_| late(CONNECT))?;
+        let late = |waited| Fault::NoResponse { endpoint: host.clone(), waited };
+        let channel =
+            timeout(CONNECT_TIMEOUT, endpoint.connect()).await.map_err(|_| late(CONNECT_TIMEOUT))?;
         let channel = channel.map_err(|error| match Fault::of_connection(host, &error) {
             // An error without a nested cause is the only sign that the connection was established and then closed.
             fault @ Fault::Broken { .. } if error.source().is_none_or(|cause| cause.source().is_none()) => {
-                fault.broken_off(access.certificate())
+                fault.with_tls_hint(access.certificate())
             }
             fault => fault,
         })?;
@@ -291,8 +297,8 @@ impl Client {
             }
             self.check_format(&open).await
         };
-        let welcomed = timeout(ATTEMPT, welcome).await.map_err(|_| late(ATTEMPT))?;
-        welcomed.map_err(|fault| fault.broken_off(access.certificate()))?;
+        let welcomed = timeout(ATTEMPT_TIMEOUT, welcome).await.map_err(|_| late(ATTEMPT_TIMEOUT))?;
+        welcomed.map_err(|fault| fault.with_tls_hint(access.certificate()))?;
         Ok(open)
     }
 
@@ -308,14 +314,14 @@ impl Client {
     }
 
     /// Returns what has been observed of the store's history so far.
-    pub(crate) fn seen(&self) -> Seen {
+    pub(crate) fn seen(&self) -> ObservedHistory {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Updates the observed history with `hear`, and wakes the watches if the history has been replaced.
-    pub(crate) fn note(&self, hear: impl FnOnce(&mut Seen)) {
+    pub(crate) fn note(&self, record_header: impl FnOnce(&mut ObservedHistory)) {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        hear(&mut seen);
+        record_header(&mut seen);
         let epoch = seen.epoch;
         drop(seen);
         self.epoch.send_if_modified(|known| std::mem::replace(known, epoch) != epoch);
@@ -375,10 +381,10 @@ fn endpoint(url: &EtcdUrl, host: &str, secrets: &Secrets) -> Result<Endpoint, Co
     let scheme = if secrets.ca.is_some() { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{host}")).map_err(wrong)?;
     let endpoint = endpoint
-        .connect_timeout(CONNECT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
-        .http2_keep_alive_interval(SILENCE)
-        .keep_alive_timeout(PING)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         // etcd treats pings on a connection without an active call as abuse (`enforcementPolicy`, PermitWithoutStream).
         .keep_alive_while_idle(false);
     let Some(ca) = &secrets.ca else { return Ok(endpoint) };

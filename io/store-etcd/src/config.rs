@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_have_the_usual_port_and_may_be_addresses() {
+    fn hosts_get_the_default_port_and_may_be_ip_addresses() {
         assert_eq!(
             url("etcd://a,b:1,[::1],[::1]:2,10.0.0.1"),
             r#"["a:2379", "b:1", "[::1]:2379", "[::1]:2", "10.0.0.1:2379"] /tartan/"#
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_url_is_told() {
+    fn invalid_urls_are_rejected() {
         for bad in [
             "",
             "http://a",
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_together_is_asked_for_and_secrets_are_not_shown() {
+    fn incomplete_credentials_are_rejected_and_secrets_are_hidden() {
         let folder = tempfile::tempdir().unwrap();
         let file = |name: &str, text: &str| {
             let path = folder.path().join(name);

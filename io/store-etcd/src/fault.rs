@@ -19,11 +19,11 @@ pub(crate) enum Fault {
     #[error("cannot reach etcd at {endpoint}: {reason}")]
     Broken { endpoint: String, reason: String },
     /// The endpoint did not respond in time.
-    #[error("etcd at {endpoint} does not answer within {:.1} s", patience.as_secs_f64())]
-    Late { endpoint: String, patience: Duration },
+    #[error("etcd at {endpoint} does not answer within {:.1} s", waited.as_secs_f64())]
+    NoResponse { endpoint: String, waited: Duration },
     /// etcd rejected the auth token. A new connection with a new token may succeed.
     #[error("etcd at {endpoint} rejected the auth token: {reason}")]
-    LoggedOut { endpoint: String, reason: String },
+    TokenRejected { endpoint: String, reason: String },
     /// etcd responded with an error, for example failed authentication or a full database.
     #[error("etcd at {endpoint} refused the request: {reason}")]
     Refused { endpoint: String, reason: String },
@@ -37,10 +37,13 @@ pub(crate) enum Fault {
     Newer { found: u32, known: u32 },
     /// A key in etcd holds data that is corrupt or not Tartan's.
     #[error("{key} in etcd is invalid: {reason}; choose another prefix, or delete the key")]
-    Spoilt { key: String, reason: String },
+    Corrupt { key: String, reason: String },
     /// The requested revision was compacted, so a paginated listing cannot continue.
     #[error("etcd compacted the revision that is being listed")]
-    Forgotten,
+    RevisionCompacted,
+    /// A lease expired or changed during every attempt to take it.
+    #[error("timed out while taking a lease in etcd; try again")]
+    LeaseContended,
     /// The client's runtime thread has stopped.
     #[error("the etcd client has stopped")]
     Ended,
@@ -48,8 +51,8 @@ pub(crate) enum Fault {
 
 impl Fault {
     /// Returns true if a retry on another endpoint or a new connection may succeed.
-    pub(crate) fn may_pass(&self) -> bool {
-        matches!(self, Fault::Broken { .. } | Fault::Late { .. } | Fault::LoggedOut { .. })
+    pub(crate) fn is_retryable(&self) -> bool {
+        matches!(self, Fault::Broken { .. } | Fault::NoResponse { .. } | Fault::TokenRejected { .. })
     }
 
     /// Converts the gRPC status of a failed call to a fault.
@@ -58,14 +61,14 @@ impl Fault {
         let text = status.message();
         let logged_out = ["invalid auth token", "revision of auth store is old"];
         if status.code() == Code::Unauthenticated || logged_out.iter().any(|part| text.contains(part)) {
-            return Fault::LoggedOut { endpoint, reason: text.into() };
+            return Fault::TokenRejected { endpoint, reason: text.into() };
         }
         match status.code() {
             // A learner cannot serve the call, but other members can. Up to etcd 3.5, the code was `Unavailable`.
             Code::FailedPrecondition if text.contains("not supported for learner") => {
                 Fault::Broken { endpoint, reason: "this member is a learner".into() }
             }
-            Code::OutOfRange if text.contains("compacted") => Fault::Forgotten,
+            Code::OutOfRange if text.contains("compacted") => Fault::RevisionCompacted,
             Code::Unavailable
             | Code::DeadlineExceeded
             | Code::Cancelled
@@ -104,7 +107,7 @@ impl Fault {
     /// A TLS server also simply disconnects a plaintext client.
     ///
     /// `certificate` is `None` without TLS, and otherwise says whether a client certificate is configured.
-    pub(crate) fn broken_off(self, certificate: Option<bool>) -> Fault {
+    pub(crate) fn with_tls_hint(self, certificate: Option<bool>) -> Fault {
         let Fault::Broken { endpoint, reason } = self else { return self };
         let hint = match certificate {
             Some(true) => {
@@ -179,16 +182,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_learner_sends_the_caller_to_another_member() {
+    fn learner_error_is_retryable() {
         // The status codes that etcd 3.6 and 3.5 return (api/v3rpc/rpctypes/error.go).
         for code in [Code::FailedPrecondition, Code::Unavailable] {
             let status = Status::new(code, "etcdserver: rpc not supported for learner");
-            assert!(Fault::of_status("a", &status).may_pass(), "{code}");
+            assert!(Fault::of_status("a", &status).is_retryable(), "{code}");
         }
     }
 
     #[test]
-    fn an_expired_certificate_is_said_to_be_ours_or_the_servers() {
+    fn certificate_validity_errors_name_client_or_server() {
         for (text, told) in [
             ("received fatal alert: CertificateExpired", "renew etcd_cert"),
             ("invalid peer certificate: certificate not valid yet: verification time 0", "a clock is wrong"),
@@ -198,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_request_is_told_from_a_refused_client() {
+    fn denied_request_is_distinguished_from_refused_client() {
         for (code, text, is_denied) in [
             (Code::InvalidArgument, "etcdserver: request is too large", true),
             (Code::ResourceExhausted, "grpc: received message larger than max (1048700 vs. 589824)", true),
@@ -209,7 +212,7 @@ mod tests {
         ] {
             let fault = Fault::of_status("a", &Status::new(code, text));
             assert_eq!(matches!(fault, Fault::Denied { .. }), is_denied, "{text}");
-            assert!(!fault.may_pass(), "{text}");
+            assert!(!fault.is_retryable(), "{text}");
         }
     }
 

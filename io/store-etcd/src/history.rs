@@ -28,7 +28,7 @@ pub(crate) struct Marker {
 
 /// What the client has observed of the store's history.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Seen {
+pub(crate) struct ObservedHistory {
     cluster: u64,
     /// The highest Raft term reported by each member, keyed by member ID.
     terms: BTreeMap<u64, u64>,
@@ -46,7 +46,7 @@ pub(crate) struct Floor {
     epoch: u64,
 }
 
-impl Seen {
+impl ObservedHistory {
     /// Returns the lower bounds for the response to a request that is sent now. Call this before sending, because responses can
     /// arrive out of order.
     pub(crate) fn floor(&self) -> Floor {
@@ -55,7 +55,7 @@ impl Seen {
 
     /// Records the header of a linearizable response. Starts a new epoch if the cluster ID changed, or if the revision or term
     /// is below `floor`.
-    pub(crate) fn hear(&mut self, header: Header, floor: &Floor) {
+    pub(crate) fn record_header(&mut self, header: Header, floor: &Floor) {
         // The request was sent before the history was found replaced, so the response could belong to either history.
         if floor.epoch != self.epoch {
             return;
@@ -98,7 +98,7 @@ impl Seen {
 pub(crate) fn marker_of(entry: &KeyValue) -> Result<Marker, Fault> {
     let key = || String::from_utf8_lossy(&entry.key).into_owned();
     let marker: Marker = serde_json::from_slice(&entry.value)
-        .map_err(|error| Fault::Spoilt { key: key(), reason: error.to_string() })?;
+        .map_err(|error| Fault::Corrupt { key: key(), reason: error.to_string() })?;
     if marker.format > FORMAT {
         return Err(Fault::Newer { found: marker.format, known: FORMAT });
     }
@@ -113,52 +113,56 @@ mod tests {
         Header { cluster_id, member_id: 1, revision, raft_term }
     }
 
-    fn heard(seen: &mut Seen, header: Header) -> u64 {
+    fn epoch_after(seen: &mut ObservedHistory, header: Header) -> u64 {
         let floor = seen.floor();
-        seen.hear(header, &floor);
+        seen.record_header(header, &floor);
         seen.epoch
     }
 
     #[test]
-    fn what_goes_on_is_one_history() {
-        let mut seen = Seen::default();
+    fn increasing_revisions_and_terms_keep_the_epoch() {
+        let mut seen = ObservedHistory::default();
         let headers = [header(1, 5, 2), header(1, 5, 2), header(1, 9, 3), header(1, 9, 4)];
-        assert!(headers.into_iter().all(|header| heard(&mut seen, header) == 0));
+        assert!(headers.into_iter().all(|header| epoch_after(&mut seen, header) == 0));
     }
 
     #[test]
-    fn answers_that_overtake_each_other_are_no_way_back() {
-        let mut seen = Seen::default();
+    fn reordered_responses_are_not_a_rollback() {
+        let mut seen = ObservedHistory::default();
         let (first, second) = (seen.floor(), seen.floor());
-        seen.hear(header(1, 8, 2), &second);
-        seen.hear(header(1, 7, 2), &first);
+        seen.record_header(header(1, 8, 2), &second);
+        seen.record_header(header(1, 7, 2), &first);
         assert_eq!(seen.epoch, 0);
-        assert_eq!(heard(&mut seen, header(1, 7, 2)), 1, "this request was sent after revision 8 was seen");
+        assert_eq!(
+            epoch_after(&mut seen, header(1, 7, 2)),
+            1,
+            "this request was sent after revision 8 was seen"
+        );
     }
 
     #[test]
-    fn a_member_that_caught_up_by_a_snapshot_tells_an_old_term() {
-        let mut seen = Seen::default();
-        heard(&mut seen, header(1, 9, 3));
+    fn stale_term_of_another_member_is_not_a_rollback() {
+        let mut seen = ObservedHistory::default();
+        epoch_after(&mut seen, header(1, 9, 3));
         let behind = Header { member_id: 2, ..header(1, 9, 2) };
-        assert_eq!(heard(&mut seen, behind), 0);
-        assert_eq!(heard(&mut seen, header(1, 9, 3)), 0);
+        assert_eq!(epoch_after(&mut seen, behind), 0);
+        assert_eq!(epoch_after(&mut seen, header(1, 9, 3)), 0);
         assert_eq!(
-            heard(&mut seen, Header { member_id: 2, ..header(1, 9, 1) }),
+            epoch_after(&mut seen, Header { member_id: 2, ..header(1, 9, 1) }),
             1,
             "this member reported term 2 before"
         );
     }
 
     #[test]
-    fn another_cluster_an_earlier_revision_an_earlier_term_and_another_mark_are_another_history() {
+    fn new_cluster_rollback_or_new_marker_starts_a_new_epoch() {
         for other in [header(2, 9, 3), header(1, 8, 3), header(1, 9, 2)] {
-            let mut seen = Seen::default();
-            heard(&mut seen, header(1, 9, 3));
-            assert_eq!(heard(&mut seen, other), 1, "{other:?}");
-            assert_eq!(heard(&mut seen, other), 1, "{other:?} is the new baseline");
+            let mut seen = ObservedHistory::default();
+            epoch_after(&mut seen, header(1, 9, 3));
+            assert_eq!(epoch_after(&mut seen, other), 1, "{other:?}");
+            assert_eq!(epoch_after(&mut seen, other), 1, "{other:?} is the new baseline");
         }
-        let mut seen = Seen::default();
+        let mut seen = ObservedHistory::default();
         seen.find("a");
         seen.find("a");
         assert_eq!(seen.epoch, 0);

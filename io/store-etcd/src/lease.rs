@@ -15,14 +15,14 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Request;
 use tonic_prost::ProstCodec;
 
-use crate::client::{ATTEMPT, Client, DEADLINE, end_of};
+use crate::client::{ATTEMPT_TIMEOUT, CALL_TIMEOUT, Client, end_of};
 use crate::fault::Fault;
 use crate::wire::{
     KeyValue, LeaseGrantRequest, LeaseRequest, LeaseResponse, TxnRequest, delete, last_changed, put, range,
 };
 
 /// Maximum lease TTL that is requested from etcd, which allows 9,000,000,000 s.
-const LONGEST: Duration = Duration::from_secs(1 << 32);
+const MAX_TTL: Duration = Duration::from_secs(1 << 32);
 
 /// The value that is stored under a lease's `holder/` and `alive/` keys.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ struct Held {
 
 /// The state of a named lease, as read from etcd.
 #[derive(Default)]
-struct Found {
+struct LeaseState {
     holder: Option<Held>,
     /// The revisions at which the two keys were last modified, or 0 for a missing key.
     holder_revision: i64,
@@ -43,12 +43,12 @@ struct Found {
     lease: i64,
 }
 
-impl Found {
+impl LeaseState {
     fn is(&self, holder: &str) -> bool {
         self.holder.as_ref().is_some_and(|held| held.holder == holder)
     }
 
-    fn lives(&self) -> bool {
+    fn is_alive(&self) -> bool {
         self.alive_revision != 0
     }
 }
@@ -60,10 +60,10 @@ pub(crate) async fn take(
     ttl: Duration,
     force: bool,
 ) -> Result<Result<(), StoreError>, Fault> {
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + CALL_TIMEOUT;
     loop {
         let found = find(client, name, deadline).await?;
-        if found.lives() && !found.is(holder) && !force {
+        if found.is_alive() && !found.is(holder) && !force {
             let left = time_left(client, found.lease, deadline).await?;
             // If the lease expired between the two queries, pause and try again.
             let Some(expires_in) = left else {
@@ -85,7 +85,7 @@ pub(crate) async fn renew(
     holder: &str,
     ttl: Duration,
 ) -> Result<Result<(), StoreError>, Fault> {
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + CALL_TIMEOUT;
     loop {
         let found = find(client, name, deadline).await?;
         if !found.is(holder) {
@@ -98,7 +98,7 @@ pub(crate) async fn renew(
 }
 
 pub(crate) async fn release(client: &Client, name: &str, holder: &str) -> Result<(), Fault> {
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + CALL_TIMEOUT;
     let found = find(client, name, deadline).await?;
     if !found.is(holder) {
         return Ok(());
@@ -156,13 +156,13 @@ async fn hold(
     name: &str,
     holder: &str,
     ttl: Duration,
-    found: &Found,
+    found: &LeaseState,
     deadline: Instant,
 ) -> Result<bool, Fault> {
-    let ttl = ttl.min(LONGEST);
+    let ttl = ttl.min(MAX_TTL);
     let mine = Held { holder: holder.into(), term: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
     let same_term = found.holder.as_ref().is_some_and(|held| held.term == mine.term);
-    if found.is(holder) && found.lives() && same_term && keep_alive(client, found.lease, deadline).await? {
+    if found.is(holder) && found.is_alive() && same_term && keep_alive(client, found.lease, deadline).await? {
         return Ok(true);
     }
     let text = serde_json::to_vec(&mine).unwrap_or_default();
@@ -202,12 +202,12 @@ async fn hold(
     if succeeded { Ok(true) } else { done.map(|called| called.answer.succeeded) }
 }
 
-async fn find(client: &Client, name: &str, deadline: Instant) -> Result<Found, Fault> {
+async fn find(client: &Client, name: &str, deadline: Instant) -> Result<LeaseState, Fault> {
     let success = vec![range(&client.url.holder(name), b""), range(&client.url.alive(name), b"")];
     let answer = client.txn(TxnRequest { success, ..TxnRequest::default() }, deadline).await?.answer;
     let mut ranges = answer.ranges().map(|range| range.kvs.into_iter().next());
     let (holder, alive) = (ranges.next().flatten(), ranges.next().flatten());
-    Ok(Found {
+    Ok(LeaseState {
         holder: holder.as_ref().and_then(held),
         holder_revision: holder.map_or(0, |found| found.mod_revision),
         alive_revision: alive.as_ref().map_or(0, |found| found.mod_revision),
@@ -236,10 +236,11 @@ async fn keep_alive(client: &Client, id: i64, deadline: Instant) -> Result<bool,
         let mut answers = grpc.streaming(request, path, codec).await.map_err(told)?.into_inner();
         Ok(answers.message().await.map_err(told)?.is_some_and(|answer| answer.ttl > 0))
     };
-    let outcome = timeout_at(deadline.min(Instant::now() + ATTEMPT), asked).await;
-    let outcome =
-        outcome.unwrap_or_else(|_| Err(Fault::Late { endpoint: open.endpoint.clone(), patience: ATTEMPT }));
-    if outcome.as_ref().is_err_and(Fault::may_pass) {
+    let outcome = timeout_at(deadline.min(Instant::now() + ATTEMPT_TIMEOUT), asked).await;
+    let outcome = outcome.unwrap_or_else(|_| {
+        Err(Fault::NoResponse { endpoint: open.endpoint.clone(), waited: ATTEMPT_TIMEOUT })
+    });
+    if outcome.as_ref().is_err_and(Fault::is_retryable) {
         client.leave(&open).await;
     }
     outcome
@@ -265,7 +266,7 @@ async fn revoke(client: &Client, id: i64, deadline: Instant) {
 async fn pause(deadline: Instant) -> Result<(), Fault> {
     let next = Instant::now() + Duration::from_millis(50);
     if next > deadline {
-        return Err(Fault::Forgotten);
+        return Err(Fault::LeaseContended);
     }
     tokio::time::sleep_until(next).await;
     Ok(())

@@ -12,10 +12,10 @@ use tartan_store::{
 use tartan_threads::Runtime;
 use tokio::time::Instant;
 
-use crate::client::{Called, Client, DEADLINE, end_of, key_of};
+use crate::client::{CALL_TIMEOUT, CallResult, Client, end_of, key_of};
 use crate::config::{ConfigError, EtcdFiles, EtcdUrl};
 use crate::fault::{Fault, unavailable};
-use crate::history::{FORMAT, Marker, Seen, marker_of};
+use crate::history::{FORMAT, Marker, ObservedHistory, marker_of};
 use crate::lease;
 use crate::watch::EtcdWatch;
 use crate::wire::{
@@ -24,11 +24,11 @@ use crate::wire::{
 };
 
 /// Timeout for each page of a listing.
-const PAGE_DEADLINE: Duration = Duration::from_secs(20);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for listing the leases. It is short, because callers only use the result to see which holders are alive.
-const GLANCE: Duration = Duration::from_secs(3);
+const LIST_LEASES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of entries per page of a listing.
-const PAGE: i64 = 100;
+const PAGE_SIZE: i64 = 100;
 
 /// A store backed by etcd, which agents on many machines can share.
 #[derive(Clone)]
@@ -38,7 +38,7 @@ pub struct Etcd {
 }
 
 /// The outcome of a conditional write: the response if it was applied, or the existing entry if the condition failed.
-enum Changed {
+enum WriteOutcome {
     Done { answer: TxnResponse, repeated: bool },
     Not { found: Option<KeyValue>, repeated: bool, revision: Revision },
 }
@@ -82,7 +82,7 @@ impl Etcd {
         key: &str,
         expect: Expect,
         op: &RequestOp,
-    ) -> Result<Changed, StoreError> {
+    ) -> Result<WriteOutcome, StoreError> {
         let stored = self.client.url.entry(key);
         let expected = match expect {
             Expect::Any => None,
@@ -100,13 +100,14 @@ impl Etcd {
                     .chain(held.iter().map(|(key, _)| range(key, b"")))
                     .collect(),
             };
-            let called = self.run(|client| async move { client.txn(txn, Instant::now() + DEADLINE).await });
-            let Called { answer, repeated } = called.map_err(|fault| match fault {
+            let called =
+                self.run(|client| async move { client.txn(txn, Instant::now() + CALL_TIMEOUT).await });
+            let CallResult { answer, repeated } = called.map_err(|fault| match fault {
                 Fault::Denied { .. } => StoreError::Refused { key: key.into(), source: Box::new(fault) },
                 fault => unavailable(&self.client.url, fault),
             })?;
             if answer.succeeded {
-                return Ok(Changed::Done { answer, repeated });
+                return Ok(WriteOutcome::Done { answer, repeated });
             }
             let revision = unsigned(answer.revision());
             let mut ranges = answer.ranges().map(|range| range.kvs.into_iter().next());
@@ -114,7 +115,7 @@ impl Etcd {
             // Report the conflict, unless the lease's holder key has just changed. In that case, check the holder again and
             // retry.
             if held.is_none_or(|(_, at)| holder_now.map_or(0, |found| found.mod_revision) == at) {
-                return Ok(Changed::Not { found, repeated, revision });
+                return Ok(WriteOutcome::Not { found, repeated, revision });
             }
         }
     }
@@ -122,7 +123,7 @@ impl Etcd {
     /// Returns the lease's holder key and the revision of its last change. Fails if another holder has the lease.
     fn check_holder(&self, holder: Holder<'_>) -> Result<(Vec<u8>, i64), StoreError> {
         let lease = holder.lease.to_owned();
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + CALL_TIMEOUT;
         let (found, at) =
             self.wait(move |client| async move { lease::holder(&client, &lease, deadline).await })?;
         if found.is_some_and(|found| found != holder.holder) {
@@ -143,12 +144,12 @@ impl Etcd {
         // No durability level is needed: etcd always writes to the disks of a majority before it acknowledges.
         let op = put(&self.client.url.entry(key), value, 0);
         match self.change(holder, key, expect, &op)? {
-            Changed::Done { answer, .. } => Ok(unsigned(answer.revision())),
+            WriteOutcome::Done { answer, .. } => Ok(unsigned(answer.revision())),
             // The existing value is ours: an earlier attempt succeeded, but its response was lost.
-            Changed::Not { found: Some(found), repeated: true, .. } if found.value == value => {
+            WriteOutcome::Not { found: Some(found), repeated: true, .. } if found.value == value => {
                 Ok(unsigned(found.mod_revision))
             }
-            Changed::Not { found, .. } => Err(conflict(key, found)),
+            WriteOutcome::Not { found, .. } => Err(conflict(key, found)),
         }
     }
 
@@ -160,7 +161,7 @@ impl Etcd {
     ) -> Result<Option<Revision>, StoreError> {
         check_key(key)?;
         match self.change(holder, key, expect, &delete(&self.client.url.entry(key)))? {
-            Changed::Done { answer, repeated } => {
+            WriteOutcome::Done { answer, repeated } => {
                 let is_deleted = answer
                     .responses
                     .iter()
@@ -168,8 +169,8 @@ impl Etcd {
                 // After a retry, assume that the earlier attempt deleted the key and its response was lost.
                 Ok((is_deleted || repeated).then(|| unsigned(answer.revision())))
             }
-            Changed::Not { found: None, repeated: true, revision } => Ok(Some(revision)),
-            Changed::Not { found, .. } => Err(conflict(key, found)),
+            WriteOutcome::Not { found: None, repeated: true, revision } => Ok(Some(revision)),
+            WriteOutcome::Not { found, .. } => Err(conflict(key, found)),
         }
     }
 }
@@ -183,7 +184,8 @@ impl Store for Etcd {
         check_key(key)?;
         let txn =
             TxnRequest { success: vec![range(&self.client.url.entry(key), b"")], ..TxnRequest::default() };
-        let called = self.wait(|client| async move { client.txn(txn, Instant::now() + DEADLINE).await })?;
+        let called =
+            self.wait(|client| async move { client.txn(txn, Instant::now() + CALL_TIMEOUT).await })?;
         let found = called.answer.ranges().flat_map(|range| range.kvs).next();
         Ok(found.and_then(|found| entry(&self.client.url, found)))
     }
@@ -252,7 +254,7 @@ impl Store for Etcd {
     }
 
     fn leases(&self) -> Result<Vec<Lease>, StoreError> {
-        self.wait(|client| async move { lease::all(&client, Instant::now() + GLANCE).await })
+        self.wait(|client| async move { lease::all(&client, Instant::now() + LIST_LEASES_TIMEOUT).await })
     }
 }
 
@@ -270,12 +272,12 @@ async fn list(client: Arc<Client>, prefix: Vec<u8>) -> Result<Listing, Fault> {
         let key = client.url.marker();
         let ops = vec![range(&key, b""), page(&prefix, &end_of(&prefix), 0)];
         let txn = TxnRequest { success: ops, ..TxnRequest::default() };
-        let answer = client.txn(txn, Instant::now() + PAGE_DEADLINE).await?.answer;
+        let answer = client.txn(txn, Instant::now() + PAGE_TIMEOUT).await?.answer;
         let at = answer.revision();
         let mut ranges = answer.ranges();
         let marker = ranges.next().and_then(|range| range.kvs.into_iter().next());
         let Some(marker) = marker.as_ref().map(marker_of).transpose()? else {
-            client.note(Seen::miss);
+            client.note(ObservedHistory::miss);
             mark(&client).await?;
             continue;
         };
@@ -289,7 +291,7 @@ async fn list(client: Arc<Client>, prefix: Vec<u8>) -> Result<Listing, Fault> {
             let Some(next) = next else { break };
             let txn =
                 TxnRequest { success: vec![page(&next, &end_of(&prefix), at)], ..TxnRequest::default() };
-            found = one_range(client.txn(txn, Instant::now() + PAGE_DEADLINE).await?.answer);
+            found = one_range(client.txn(txn, Instant::now() + PAGE_TIMEOUT).await?.answer);
         }
         return Ok(Listing { entries, revision: unsigned(at), history });
     }
@@ -298,7 +300,7 @@ async fn list(client: Arc<Client>, prefix: Vec<u8>) -> Result<Listing, Fault> {
 /// Writes a marker with a random ID, unless the store already has one.
 async fn mark(client: &Client) -> Result<(), Fault> {
     let key = client.url.marker();
-    let spoilt = |reason: String| Fault::Spoilt { key: String::from_utf8_lossy(&key).into_owned(), reason };
+    let spoilt = |reason: String| Fault::Corrupt { key: String::from_utf8_lossy(&key).into_owned(), reason };
     let mut chance = [0; 16];
     getrandom::fill(&mut chance)
         .map_err(|error| spoilt(format!("cannot get random bytes from the kernel: {error}")))?;
@@ -310,11 +312,11 @@ async fn mark(client: &Client) -> Result<(), Fault> {
         success: vec![put(&key, &text, 0)],
         failure: vec![],
     };
-    client.txn(txn, Instant::now() + DEADLINE).await.map(drop)
+    client.txn(txn, Instant::now() + CALL_TIMEOUT).await.map(drop)
 }
 
 fn page(key: &[u8], range_end: &[u8], revision: i64) -> RequestOp {
-    let range = RangeRequest { key: key.into(), range_end: range_end.into(), limit: PAGE, revision };
+    let range = RangeRequest { key: key.into(), range_end: range_end.into(), limit: PAGE_SIZE, revision };
     RequestOp { request: Some(Request::Range(range)) }
 }
 

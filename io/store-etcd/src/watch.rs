@@ -15,14 +15,14 @@ use tokio_stream::Stream;
 use tonic::{Request, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::client::{ATTEMPT, Client, DEADLINE, key_of};
+use crate::client::{ATTEMPT_TIMEOUT, CALL_TIMEOUT, Client, key_of};
 use crate::fault::{Fault, unavailable};
-use crate::history::{Seen, marker_of};
+use crate::history::{ObservedHistory, marker_of};
 use crate::wire::{Event, TxnRequest, WatchCreate, WatchRequest, WatchResponse, range, signed, unsigned};
 
 /// Initial delay before a broken stream is reopened. It doubles after each failure in a row, up to one second.
-const PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A watch on etcd.
 pub(crate) struct EtcdWatch {
@@ -35,12 +35,12 @@ pub(crate) struct EtcdWatch {
 
 /// State that the task shares with the watch. The task signals the eventfd after each update.
 struct Shared {
-    bell: EventFd,
-    told: Mutex<Told>,
+    wakeup: EventFd,
+    told: Mutex<PendingUpdates>,
 }
 
 #[derive(Default)]
-struct Told {
+struct PendingUpdates {
     /// The latest change of each key since changes were last fetched.
     changes: BTreeMap<String, Change>,
     /// The error that ended the stream. `None` while a stream is open.
@@ -59,13 +59,13 @@ enum End {
 impl From<Fault> for End {
     fn from(fault: Fault) -> End {
         match fault {
-            Fault::Forgotten => End::Compacted,
+            Fault::RevisionCompacted => End::Compacted,
             fault => End::Broken(fault),
         }
     }
 }
 
-type Begun = oneshot::Receiver<Result<(), Fault>>;
+type StartedReceiver = oneshot::Receiver<Result<(), Fault>>;
 
 impl EtcdWatch {
     /// Starts a watch. Also returns a receiver that reports when the first stream has been established.
@@ -74,11 +74,11 @@ impl EtcdWatch {
         runtime: &Arc<Runtime>,
         prefix: &str,
         after: Revision,
-    ) -> Result<(EtcdWatch, Begun), Fault> {
+    ) -> Result<(EtcdWatch, StartedReceiver), Fault> {
         // The eventfd starts out readable, so that the caller checks for changes once.
-        let bell = EventFd::from_value_and_flags(1, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
+        let wakeup = EventFd::from_value_and_flags(1, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
             .map_err(|errno| Fault::Broken { endpoint: "the watch".into(), reason: errno.to_string() })?;
-        let shared = Arc::new(Shared { bell, told: Mutex::default() });
+        let shared = Arc::new(Shared { wakeup, told: Mutex::default() });
         let (tell, begun) = oneshot::channel();
         let follower = Follower {
             client: Arc::clone(client),
@@ -97,7 +97,7 @@ impl EtcdWatch {
 impl Watch for EtcdWatch {
     fn changes(&mut self) -> Result<Vec<Change>, StoreError> {
         // Reset the eventfd. The read fails if it was not signaled, which is harmless.
-        let _ = self.shared.bell.read();
+        let _ = self.shared.wakeup.read();
         let mut told = self.shared.told();
         if told.compacted {
             return Err(StoreError::Compacted);
@@ -113,7 +113,7 @@ impl Watch for EtcdWatch {
 
 impl AsFd for EtcdWatch {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.shared.bell.as_fd()
+        self.shared.wakeup.as_fd()
     }
 }
 
@@ -124,14 +124,14 @@ impl Drop for EtcdWatch {
 }
 
 impl Shared {
-    fn told(&self) -> MutexGuard<'_, Told> {
+    fn told(&self) -> MutexGuard<'_, PendingUpdates> {
         self.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, tell: impl FnOnce(&mut Told)) {
+    fn tell(&self, tell: impl FnOnce(&mut PendingUpdates)) {
         tell(&mut self.told());
         // The write fails only if the eventfd's 64-bit counter overflows.
-        let _ = self.bell.write(1);
+        let _ = self.wakeup.write(1);
     }
 }
 
@@ -150,7 +150,7 @@ struct Follower {
 
 impl Follower {
     async fn run(mut self) {
-        let mut pause = PAUSE;
+        let mut pause = RETRY_DELAY;
         loop {
             let start = Instant::now();
             let fault = match self.follow().await {
@@ -158,21 +158,25 @@ impl Follower {
                 Err(End::Broken(fault)) => fault,
                 Err(End::Compacted) => {
                     self.shared.tell(|told| told.compacted = true);
-                    self.tell_begun(Ok(()));
+                    self.report_started(Ok(()));
                     return;
                 }
             };
             if self.begun.is_some() {
-                self.tell_begun(Err(fault));
+                self.report_started(Err(fault));
                 return;
             }
             self.shared.tell(|told| told.fault = Some(fault));
-            pause = if start.elapsed() > LONGEST_PAUSE { PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };
+            pause = if start.elapsed() > MAX_RETRY_DELAY {
+                RETRY_DELAY
+            } else {
+                (pause * 2).min(MAX_RETRY_DELAY)
+            };
             sleep(pause).await;
         }
     }
 
-    fn tell_begun(&mut self, outcome: Result<(), Fault>) {
+    fn report_started(&mut self, outcome: Result<(), Fault>) {
         if let Some(begun) = self.begun.take() {
             // Sending fails only if the caller has stopped waiting.
             let _ = begun.send(outcome);
@@ -183,13 +187,13 @@ impl Follower {
     async fn follow(&mut self) -> Result<std::convert::Infallible, End> {
         let mut epochs = self.client.epochs();
         self.look().await?;
-        let open = self.client.open(Instant::now() + DEADLINE).await?;
+        let open = self.client.open(Instant::now() + CALL_TIMEOUT).await?;
         let broken = |fault: Fault| (Arc::clone(&open), fault);
-        let (_requests, mut stream) = match timeout(ATTEMPT, self.begin(&open)).await {
+        let (_requests, mut stream) = match timeout(ATTEMPT_TIMEOUT, self.begin(&open)).await {
             Ok(Ok(begun)) => begun,
             Ok(Err(fault)) => return Err(self.leave(broken(fault)).await),
             Err(_) => {
-                let fault = Fault::Late { endpoint: open.endpoint.clone(), patience: ATTEMPT };
+                let fault = Fault::NoResponse { endpoint: open.endpoint.clone(), waited: ATTEMPT_TIMEOUT };
                 return Err(self.leave(broken(fault)).await);
             }
         };
@@ -216,7 +220,7 @@ impl Follower {
     }
 
     async fn leave(&self, (open, fault): (Arc<crate::client::Open>, Fault)) -> End {
-        if fault.may_pass() {
+        if fault.is_retryable() {
             self.client.leave(&open).await;
         }
         fault.into()
@@ -227,12 +231,12 @@ impl Follower {
     async fn look(&mut self) -> Result<(), End> {
         let key = self.client.url.marker();
         let txn = TxnRequest { success: vec![range(&key, b"")], ..TxnRequest::default() };
-        let answer = self.client.txn(txn, Instant::now() + DEADLINE).await?.answer;
+        let answer = self.client.txn(txn, Instant::now() + CALL_TIMEOUT).await?.answer;
         let revision = answer.revision();
         let marker = answer.ranges().flat_map(|range| range.kvs).next();
         match marker.as_ref().map(marker_of).transpose()? {
             Some(marker) => self.client.note(|seen| seen.find(&marker.id)),
-            None => self.client.note(Seen::miss),
+            None => self.client.note(ObservedHistory::miss),
         }
         if self.client.seen().epoch != self.epoch || revision < self.last {
             return Err(End::Compacted);
@@ -280,7 +284,7 @@ impl Follower {
             return if forgot { Err(End::Compacted) } else { Ok(Some(answer.cancel_reason)) };
         }
         if answer.created {
-            self.tell_begun(Ok(()));
+            self.report_started(Ok(()));
             self.shared.tell(|told| told.fault = None);
         }
         // A progress notification, which etcd sends every 10 minutes while no watched key changes. Without it, etcd would
@@ -348,12 +352,12 @@ mod tests {
     use crate::wire::{Header, KeyValue};
 
     #[test]
-    fn a_change_that_is_repeated_does_not_replace_a_later_one() {
+    fn repeated_old_change_does_not_replace_a_newer_one() {
         let url = "etcd://127.0.0.1".parse().unwrap();
-        let bell = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).unwrap();
+        let wakeup = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).unwrap();
         let mut follower = Follower {
             client: Arc::new(Client::new(url, &EtcdFiles::default()).unwrap()),
-            shared: Arc::new(Shared { bell, told: Mutex::default() }),
+            shared: Arc::new(Shared { wakeup, told: Mutex::default() }),
             prefix: String::new(),
             last: 5,
             epoch: 0,

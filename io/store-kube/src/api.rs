@@ -17,16 +17,16 @@ use serde_json::Value;
 use tokio::sync::{Mutex, OnceCell, broadcast};
 use tokio::time::{sleep, timeout};
 
-use crate::pause::{Pauses, jittered_by};
+use crate::backoff::{Pauses, jittered_by};
 use crate::resource::Place;
 use crate::{KubeError, Refusal};
 
 /// Timeout for the start of a response, and for each later part of it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of an error response that is read: 64 KiB.
-const MAX_REFUSAL: usize = 64 << 10;
+const MAX_ERROR_BYTES: usize = 64 << 10;
 /// The `kube-system` namespace, which exists for the whole life of a cluster. Its UID identifies the cluster.
-const OLDEST: &str = "/api/v1/namespaces/kube-system";
+const KUBE_SYSTEM_PATH: &str = "/api/v1/namespaces/kube-system";
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 /// Maximum number of definition changes that are buffered for a watch. A watch that has missed some checks again whether its
 /// kind exists.
@@ -54,7 +54,7 @@ struct State {
     /// Cache of the kinds that each API serves, with the time of the query. Only APIs in which a kind was missing are queried.
     kinds: Mutex<BTreeMap<&'static str, (Instant, Vec<ServedKind>)>>,
     /// Seed for jitter. It makes delays differ between clients, but match for all watches of one client.
-    chance: RandomState,
+    jitter_seed: RandomState,
 }
 
 /// The kinds that an API serves (`APIResourceList`).
@@ -123,8 +123,8 @@ impl Api {
 
     /// Sends a request, and returns the response as soon as its headers arrive. An HTTP error status becomes an error.
     pub(crate) async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Body>, KubeError> {
-        let answer = timeout(PATIENCE, self.client.send(request.map(Body::from))).await;
-        let answer = answer.map_err(|_| KubeError::Silent(PATIENCE))?;
+        let answer = timeout(RESPONSE_TIMEOUT, self.client.send(request.map(Body::from))).await;
+        let answer = answer.map_err(|_| KubeError::Silent(RESPONSE_TIMEOUT))?;
         let answer = answer?;
         if answer.status().is_success() { Ok(answer) } else { Err(KubeError::Refused(refusal(answer).await)) }
     }
@@ -132,8 +132,8 @@ impl Api {
     /// Sends a request, and returns the whole response body.
     pub(crate) async fn fetch(&self, request: Request<Vec<u8>>) -> Result<Vec<u8>, KubeError> {
         let answer = self.send(request).await?;
-        let body = timeout(PATIENCE, answer.into_body().collect()).await;
-        let body = body.map_err(|_| KubeError::Silent(PATIENCE))?;
+        let body = timeout(RESPONSE_TIMEOUT, answer.into_body().collect()).await;
+        let body = body.map_err(|_| KubeError::Silent(RESPONSE_TIMEOUT))?;
         Ok(body?.to_bytes().to_vec())
     }
 
@@ -193,7 +193,7 @@ impl Api {
     /// Returns a random duration between half of `time` and `time`. It is the same for all watches of this client, so that they
     /// can share requests.
     pub(crate) fn pause(&self, time: Duration) -> Duration {
-        jittered_by(&self.state.chance, time)
+        jittered_by(&self.state.jitter_seed, time)
     }
 
     /// Returns the channel with the names of changed definitions.
@@ -240,7 +240,7 @@ impl Api {
 
     /// Returns the cluster's ID, which is the UID of `kube-system`, or `None` if that namespace does not exist.
     pub(crate) async fn cluster(&self) -> Result<Option<String>, KubeError> {
-        self.uid(OLDEST).await
+        self.uid(KUBE_SYSTEM_PATH).await
     }
 
     /// Returns the UID of the object at `path`, or `None` if it does not exist.
@@ -269,7 +269,7 @@ pub(crate) fn change(
 /// Parses an error response. The body may not be a `Status` if a proxy generated it.
 async fn refusal(answer: Response<Body>) -> Refusal {
     let (code, after) = (answer.status(), retry_after(answer.headers()));
-    let body = timeout(PATIENCE, Limited::new(answer.into_body(), MAX_REFUSAL).collect()).await;
+    let body = timeout(RESPONSE_TIMEOUT, Limited::new(answer.into_body(), MAX_ERROR_BYTES).collect()).await;
     let text = body.ok().and_then(Result::ok).map(|body| body.to_bytes().to_vec()).unwrap_or_default();
     let refusal: Refusal = match serde_json::from_slice::<Status>(&text) {
         Ok(status) => status.into(),

@@ -18,10 +18,10 @@ use crate::watch::{Report, Watcher};
 use crate::{ConfigError, Event, KubeConfig, KubeError, Resource};
 
 /// The field manager name that the API server records for the agent's writes.
-const WRITER: &str = "tartand";
+const FIELD_MANAGER: &str = "tartand";
 /// The field manager name for applying a status. It must be separate: before Kubernetes 1.22, a manager has one field set for
 /// an object and its subresources, so after applying a status it would own no other field and could remove none.
-const STATUS_WRITER: &str = "tartand-status";
+const STATUS_FIELD_MANAGER: &str = "tartand-status";
 
 /// A client of the Kubernetes API. Clones share one background thread, which stops when the last clone is dropped.
 #[derive(Clone)]
@@ -144,9 +144,9 @@ impl KubeClient {
         self.wait(|api| async move {
             for place in resource.places() {
                 match list_at(&api, &resource, place).await {
-                    Err(error) if is_answer(&error, 404) => {}
+                    Err(error) if has_status_code(&error, 404) => {}
                     Err(error)
-                        if is_answer(&error, 503)
+                        if has_status_code(&error, 503)
                             && resource.storage.is_some()
                             && api.is_extension_down(place).await => {}
                     outcome => return outcome,
@@ -162,7 +162,7 @@ impl KubeClient {
     /// # Errors
     /// Returns [`KubeError`] if the request fails.
     pub fn apply(&self, resource: &Resource, name: &str, object: &impl Serialize) -> Result<(), KubeError> {
-        self.apply_at(&object_path(resource, name), WRITER, object)
+        self.apply_at(&object_path(resource, name), FIELD_MANAGER, object)
     }
 
     /// Works like [`KubeClient::apply`], for the object's status subresource.
@@ -175,7 +175,7 @@ impl KubeClient {
         name: &str,
         object: &impl Serialize,
     ) -> Result<(), KubeError> {
-        self.apply_status_as(STATUS_WRITER, resource, name, object)
+        self.apply_status_as(STATUS_FIELD_MANAGER, resource, name, object)
     }
 
     /// Works like [`KubeClient::apply_status`] with a different field manager, so that a later `apply_status` does not remove
@@ -209,7 +209,7 @@ impl KubeClient {
         name: &str,
         patch: &impl Serialize,
     ) -> Result<(), KubeError> {
-        let path = format!("{}/status?fieldManager={WRITER}", object_path(resource, name));
+        let path = format!("{}/status?fieldManager={FIELD_MANAGER}", object_path(resource, name));
         self.change(Method::PATCH, &path, "application/strategic-merge-patch+json", patch)
     }
 
@@ -218,10 +218,10 @@ impl KubeClient {
     /// # Errors
     /// Returns [`KubeError`] if the request fails.
     pub fn create(&self, resource: &Resource, object: &impl Serialize) -> Result<bool, KubeError> {
-        let path = format!("{}?fieldManager={WRITER}", resource.path(resource.first()));
+        let path = format!("{}?fieldManager={FIELD_MANAGER}", resource.path(resource.first()));
         match self.change(Method::POST, &path, "application/json", object) {
             Ok(()) => Ok(true),
-            Err(error) if is_answer(&error, 409) => Ok(false),
+            Err(error) if has_status_code(&error, 409) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -236,10 +236,10 @@ impl KubeClient {
         name: &str,
         object: &impl Serialize,
     ) -> Result<bool, KubeError> {
-        let path = format!("{}?fieldManager={WRITER}", object_path(resource, name));
+        let path = format!("{}?fieldManager={FIELD_MANAGER}", object_path(resource, name));
         match self.change(Method::PUT, &path, "application/json", object) {
             Ok(()) => Ok(true),
-            Err(error) if is_answer(&error, 404) || is_answer(&error, 409) => Ok(false),
+            Err(error) if has_status_code(&error, 404) || has_status_code(&error, 409) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -258,7 +258,7 @@ impl KubeClient {
         match outcome {
             Ok(()) => Ok(true),
             // 409 means that the name now belongs to an object with another UID.
-            Err(error) if is_answer(&error, 404) || is_answer(&error, 409) => Ok(false),
+            Err(error) if has_status_code(&error, 404) || has_status_code(&error, 409) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -312,7 +312,7 @@ fn object_path(resource: &Resource, name: &str) -> String {
     resource.object_path(resource.first(), name)
 }
 
-fn is_answer(error: &KubeError, code: u16) -> bool {
+fn has_status_code(error: &KubeError, code: u16) -> bool {
     error.refusal().is_some_and(|refusal| refusal.code == code)
 }
 

@@ -34,7 +34,7 @@ pub enum ConfigError {
     },
     /// The kubeconfig uses an unsupported feature.
     #[error("kubeconfig {}: {what}", path.display())]
-    Unserved {
+    UnsupportedFeature {
         path: PathBuf,
         /// The unsupported feature, and what to use instead.
         what: &'static str,
@@ -72,7 +72,7 @@ impl KubeConfig {
             // Plain HTTP needs no CA. Use an empty list, because loading the system's CAs fails if there are none.
             config.root_cert.get_or_insert_default();
         }
-        let unserved = |what| Err(ConfigError::Unserved { path: path.clone(), what });
+        let unserved = |what| Err(ConfigError::UnsupportedFeature { path: path.clone(), what });
         if config.auth_info.exec.is_some() || config.auth_info.auth_provider.is_some() {
             return unserved("credential plugins are not supported; use a token or a certificate");
         }
@@ -101,15 +101,15 @@ mod tests {
     }
 
     #[test]
-    fn a_kubeconfig_with_a_token_is_taken_and_one_with_a_program_is_not() {
+    fn kubeconfig_accepts_a_token_and_rejects_plugins_and_proxies() {
         let config = load("", "token: t").unwrap();
         assert_eq!(config.cluster_url.host(), Some("192.0.2.1"));
         let exec =
             "exec: {apiVersion: client.authentication.k8s.io/v1, command: aws, interactiveMode: Never}";
-        assert!(matches!(load("", exec), Err(ConfigError::Unserved { .. })));
+        assert!(matches!(load("", exec), Err(ConfigError::UnsupportedFeature { .. })));
         assert!(matches!(
             load(", proxy-url: 'http://192.0.2.2'", "token: t"),
-            Err(ConfigError::Unserved { .. })
+            Err(ConfigError::UnsupportedFeature { .. })
         ));
         let none = KubeConfig::File("/nonexistent/kubeconfig".into());
         assert!(matches!(none.load(), Err(ConfigError::File { .. })));

@@ -23,11 +23,11 @@ use crate::ConfigError;
 use crate::token::TokenFile;
 
 /// Timeout for establishing a TCP connection.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of HTTP/2 keepalive pings, and the timeout for their replies. Without pings, a watch would not notice a server that
 /// has disappeared without closing the connection.
-const PING: Duration = Duration::from_secs(10);
-const PONG: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the addresses to try, in order. Each attempt starts with a different address, in case one accepts connections but is
 /// not an API server.
@@ -53,7 +53,7 @@ pub(crate) fn connect(config: &Config, address_files: Vec<PathBuf>) -> Result<Cl
     // Allow `https` URIs, because the TLS layer passes them to this connector.
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(CONNECT));
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     let tls = config.rustls_client_config().map_err(credentials)?;
     let mut builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
     if let Some(name) = &config.tls_server_name {
@@ -80,8 +80,8 @@ pub(crate) fn connect(config: &Config, address_files: Vec<PathBuf>) -> Result<Cl
     let client: legacy::Client<_, Body> = legacy::Client::builder(TokioExecutor::new())
         .timer(TokioTimer::new())
         .pool_timer(TokioTimer::new())
-        .http2_keep_alive_interval(PING)
-        .http2_keep_alive_timeout(PONG)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .http2_keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .http2_keep_alive_while_idle(true)
         .build(connector);
     let token = TokenFile::open(&config.auth_info)?.map(Arc::new);

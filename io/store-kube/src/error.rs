@@ -48,7 +48,7 @@ pub enum KubeError {
         "{gone} of {known} {kind} have disappeared from the API server, but their deletion is unconfirmed: \
          {why}; they stay in force"
     )]
-    Doubtful {
+    UnconfirmedDeletions {
         /// The kind of the affected objects.
         kind: &'static str,
         /// Number of missing objects.

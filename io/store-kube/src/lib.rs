@@ -8,19 +8,19 @@
 //! confirm their deletion.
 
 mod api;
+mod backoff;
 mod client;
 mod config;
 mod connection;
 mod error;
-mod pause;
 mod resource;
 mod token;
 mod watch;
 
+pub use backoff::Pauses;
 pub use client::KubeClient;
 pub use config::{ConfigError, KubeConfig};
 pub use error::{KubeError, Refusal};
-pub use pause::Pauses;
 pub use resource::Resource;
 pub use serde_json::value::RawValue;
 pub use watch::Event;

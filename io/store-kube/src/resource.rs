@@ -5,7 +5,7 @@ use std::fmt::Write;
 use serde_json::Value;
 
 /// Number of objects per page of a list.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// The `Accept` header value that requests only metadata, for [`Resource::metadata_only`].
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
@@ -179,7 +179,7 @@ impl Resource {
     /// Returns the URL path of one page of the list. `token` is the previous page's continue token.
     pub(crate) fn page(&self, place: Place, token: Option<&str>) -> String {
         let token = token.map(|token| format!("&continue={}", encode(token)));
-        self.query(place, &format!("limit={PAGE}{}", token.unwrap_or_default()))
+        self.query(place, &format!("limit={PAGE_SIZE}{}", token.unwrap_or_default()))
     }
 
     /// Returns the URL path of a watch that starts at the resource version `from`. Without `from`, the server first sends all

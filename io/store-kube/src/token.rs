@@ -48,7 +48,8 @@ fn read(path: &Path) -> io::Result<HeaderValue> {
     let text = fs::read_to_string(path)?;
     let token = Some(text.trim()).filter(|token| !token.is_empty());
     let header = token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
-    let mut header = header.ok_or_else(|| io::Error::other("the file must contain the token on a single line"))?;
+    let mut header =
+        header.ok_or_else(|| io::Error::other("the file must contain the token on a single line"))?;
     header.set_sensitive(true);
     Ok(header)
 }

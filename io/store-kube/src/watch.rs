@@ -16,29 +16,29 @@ use serde_json::value::RawValue;
 use tokio::sync::broadcast;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use crate::api::{Api, PATIENCE, Status, get};
-use crate::pause::{Pauses, jittered};
+use crate::api::{Api, RESPONSE_TIMEOUT, Status, get};
+use crate::backoff::{Pauses, jittered};
 use crate::resource::Place;
 use crate::{KubeError, Resource};
 use known::{Known, Listing, version};
 use wire::{Bookmark, Head, Kind, Line, Lines, Page};
 
 /// Maximum duration of one watch request. Each request lasts a random time between half of this value and all of it.
-const TERM: Duration = Duration::from_secs(600);
+const WATCH_DURATION: Duration = Duration::from_secs(600);
 /// Maximum random delay before a new list. It spreads the load, because a resource version expires for all agents at once.
-const SPREAD: Duration = Duration::from_secs(1);
+const RELIST_JITTER: Duration = Duration::from_secs(1);
 /// Delay before the deletion of a custom resource is reported. Deleting a CRD deletes all of its objects, and the delay gives
 /// time to detect that case.
-const HOLD: Duration = Duration::from_secs(1);
+const DELETION_DELAY: Duration = Duration::from_secs(1);
 /// How long a kind may be missing (for example while its CRD is replaced) before its objects count as deleted. Also the time
 /// that other nodes get to write their objects again after the kind has returned.
-const REWRITING: Duration = Duration::from_secs(60);
+const REWRITE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum interval between checks for a kind that the server does not serve.
-const LONGEST_ABSENCE: Duration = Duration::from_secs(300);
+const MAX_KIND_POLL_INTERVAL: Duration = Duration::from_secs(300);
 /// Number of consecutive failures at one resource version after which the watcher requests a new list.
 const MAX_ATTEMPTS: u32 = 5;
 /// Upper limit for the delay that the server can request with `Retry-After`.
-const LONGEST_REST: Duration = Duration::from_secs(60);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// An event reported by a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,11 +103,11 @@ pub(crate) type Report = Box<dyn FnMut(Event<&RawValue>) -> bool + Send>;
 
 /// Objects that appear to be deleted, and the time at which to report their deletion.
 #[derive(Debug, Default)]
-struct Leaving {
+struct PendingDeletions {
     names: BTreeSet<Box<str>>,
     due: Option<Instant>,
     /// True if the server must confirm the deletions when there are many of them.
-    is_doubtful: bool,
+    needs_confirmation: bool,
 }
 
 /// Watches one kind of object. Runs on the runtime's thread.
@@ -116,7 +116,7 @@ pub(crate) struct Watcher {
     resource: Resource,
     report: Report,
     known: Known,
-    leaving: Leaving,
+    leaving: PendingDeletions,
     /// The API path where the kind is being watched. `position_of_place` is its index among the resource's possible paths.
     place: Place,
     position_of_place: usize,
@@ -150,7 +150,7 @@ impl Watcher {
             resource,
             report,
             known: Known::default(),
-            leaving: Leaving::default(),
+            leaving: PendingDeletions::default(),
             absent_since: None,
             definition: None,
             redefined: None,
@@ -185,7 +185,7 @@ impl Watcher {
             Interruption::Stopped => return Err(Interruption::Stopped),
             Interruption::Expired => {
                 self.start_over();
-                sleep(jittered(SPREAD)).await;
+                sleep(jittered(RELIST_JITTER)).await;
                 return Ok(());
             }
             Interruption::NotServed => return self.wait_for_kind().await,
@@ -205,12 +205,12 @@ impl Watcher {
             self.api.miss(returns);
         }
         let place = if is_unavailable { format!("{}: ", self.place.api) } else { String::new() };
-        self.report_words(place + &in_words(&error))?;
+        self.report_failure(place + &format_with_causes(&error))?;
         if error.is_away() {
             self.api.wait_for_return(returns).await;
         } else {
             if let Some(time) = error.refusal().and_then(|refusal| refusal.retry_after) {
-                sleep(time.min(LONGEST_REST) + jittered(SPREAD)).await;
+                sleep(time.min(MAX_RETRY_AFTER) + jittered(RELIST_JITTER)).await;
             }
             self.wait().await?;
         }
@@ -262,13 +262,13 @@ impl Watcher {
     }
 
     /// Handles a kind that the server does not serve: tries the next API path, or waits for the kind to be defined. Known
-    /// objects are kept, unless the kind is optional and stays missing for `REWRITING`.
+    /// objects are kept, unless the kind is optional and stays missing for `REWRITE_GRACE_PERIOD`.
     async fn wait_for_kind(&mut self) -> Outcome<()> {
         if self.try_next_place() {
             return Ok(());
         }
         let since = *self.absent_since.get_or_insert_with(Instant::now);
-        let is_gone = self.resource.is_optional && since.elapsed() >= REWRITING;
+        let is_gone = self.resource.is_optional && since.elapsed() >= REWRITE_GRACE_PERIOD;
         if is_gone && self.api.is_same_cluster(true).await.unwrap_or(false) {
             self.forget_all()?;
         }
@@ -277,7 +277,7 @@ impl Watcher {
         }
         let words =
             format!("the API server has no {}; apply the manifest of this release again", self.place.plural);
-        self.report_words(words)?;
+        self.report_failure(words)?;
         sleep(self.pauses.next_pause()).await;
         Ok(())
     }
@@ -291,10 +291,10 @@ impl Watcher {
         loop {
             self.attempts += 1;
             // Polling covers a server that needs a moment to serve a new kind, and clients that may not watch definitions.
-            let pause = Duration::from_secs(1 << self.attempts.min(9)).min(LONGEST_ABSENCE);
+            let pause = Duration::from_secs(1 << self.attempts.min(9)).min(MAX_KIND_POLL_INTERVAL);
             if timeout(self.api.pause(pause), self.definition_changed()).await.is_ok() {
                 self.attempts = 0;
-                sleep(jittered(SPREAD)).await;
+                sleep(jittered(RELIST_JITTER)).await;
                 return Ok(());
             }
             for place in self.resource.places() {
@@ -330,7 +330,7 @@ impl Watcher {
                     match listing.take() {
                         Some(list) if bookmark.ends_list() => self.end_list(list, bookmark.version()).await?,
                         Some(list) => listing = Some(list),
-                        None => self.go_on(bookmark.version()),
+                        None => self.record_progress(bookmark.version()),
                     }
                 }
                 Kind::Error => {
@@ -365,7 +365,8 @@ impl Watcher {
     }
 
     async fn begin_watch(&mut self) -> Result<Lines, KubeError> {
-        let path = self.resource.watch(self.place, self.position.as_deref(), jittered(TERM).as_secs());
+        let path =
+            self.resource.watch(self.place, self.position.as_deref(), jittered(WATCH_DURATION).as_secs());
         let request = get(&path, self.resource.accept(false))?;
         Ok(Lines::new(self.api.send(request).await?.into_body()))
     }
@@ -391,7 +392,7 @@ impl Watcher {
     /// Waits for the next line of the watch. While waiting, reports pending deletions that become due.
     async fn next_line(&mut self, lines: &mut Lines, is_listing: bool) -> Outcome<Option<Vec<u8>>> {
         // A streaming list must not stall for long, but a watch may be silent for its whole duration.
-        let patience = if is_listing { PATIENCE } else { TERM + PATIENCE };
+        let patience = if is_listing { RESPONSE_TIMEOUT } else { WATCH_DURATION + RESPONSE_TIMEOUT };
         let silent = Instant::now() + patience;
         loop {
             if self.leaving.due.is_some_and(|due| due <= Instant::now()) {
@@ -420,7 +421,7 @@ impl Watcher {
         self.leaving.names.remove(&name);
         let is_known = self.known.has(&name, version);
         match listing {
-            None => self.go_on(head.version()),
+            None => self.record_progress(head.version()),
             Some(listing) => {
                 listing.names.insert(name.clone());
                 // Hold back changes until the list is validated. The first list needs no validation, because nothing is known
@@ -440,14 +441,14 @@ impl Watcher {
 
     async fn take_deletion(&mut self, object: &RawValue) -> Outcome<()> {
         let head: Head = serde_json::from_str(object.get())?;
-        self.go_on(head.version());
+        self.record_progress(head.version());
         self.leaving.names.insert(head.name());
         if self.resource.is_custom {
-            self.leaving.is_doubtful = true;
-            self.leaving.due.get_or_insert_with(|| Instant::now() + HOLD);
+            self.leaving.needs_confirmation = true;
+            self.leaving.due.get_or_insert_with(|| Instant::now() + DELETION_DELAY);
             return Ok(());
         }
-        if self.leaving.is_doubtful {
+        if self.leaving.needs_confirmation {
             return Ok(());
         }
         self.report_deletions().await
@@ -476,20 +477,20 @@ impl Watcher {
         self.known.advance(found);
         self.position = Some(position.into());
         let names = self.known.missing(&listing.names);
-        let is_redefined = self.redefined.is_some_and(|since| since.elapsed() < REWRITING);
+        let is_redefined = self.redefined.is_some_and(|since| since.elapsed() < REWRITE_GRACE_PERIOD);
         let is_back = is_redefined || self.absent_since.is_some();
-        let due =
-            (!names.is_empty()).then(|| Instant::now() + if is_back { REWRITING } else { Duration::ZERO });
-        self.leaving = Leaving { due, is_doubtful: !names.is_empty(), names };
+        let due = (!names.is_empty())
+            .then(|| Instant::now() + if is_back { REWRITE_GRACE_PERIOD } else { Duration::ZERO });
+        self.leaving = PendingDeletions { due, needs_confirmation: !names.is_empty(), names };
         self.confirm_deletions().await?;
         self.absent_since = None;
         if !is_back {
-            self.forget_leaving()?;
+            self.apply_pending_deletions()?;
         }
         if is_redefined {
             self.report_losses()?;
         }
-        self.go_on(position);
+        self.record_progress(position);
         self.failure = None;
         self.tell(Event::Synced)
     }
@@ -497,13 +498,13 @@ impl Watcher {
     /// Confirms the pending deletions if necessary, and reports them.
     async fn report_deletions(&mut self) -> Outcome<()> {
         self.confirm_deletions().await?;
-        self.forget_leaving()
+        self.apply_pending_deletions()
     }
 
     /// Checks the pending deletions with the server if they affect a large share of the known objects.
     async fn confirm_deletions(&mut self) -> Outcome<()> {
         let (gone, known) = (self.leaving.names.len(), self.known.count());
-        if !self.leaving.is_doubtful || !self.known.is_much(gone) {
+        if !self.leaving.needs_confirmation || !self.known.is_mass_deletion(gone) {
             return Ok(());
         }
         let doubt = self.doubt().await;
@@ -511,12 +512,12 @@ impl Watcher {
             self.start_over();
         }
         if let Some(why) = doubt? {
-            return Err(KubeError::Doubtful { kind: self.place.plural, gone, known, why }.into());
+            return Err(KubeError::UnconfirmedDeletions { kind: self.place.plural, gone, known, why }.into());
         }
         Ok(())
     }
 
-    fn forget_leaving(&mut self) -> Outcome<()> {
+    fn apply_pending_deletions(&mut self) -> Outcome<()> {
         for name in std::mem::take(&mut self.leaving).names {
             if self.known.remove(&name) {
                 self.tell(Event::Deleted(name.into()))?;
@@ -582,11 +583,11 @@ impl Watcher {
     /// Forces a new full list. Pending deletions are dropped, because the list will find them again.
     fn start_over(&mut self) {
         self.position = None;
-        self.leaving = Leaving::default();
+        self.leaving = PendingDeletions::default();
     }
 
     /// Records progress up to the resource version `position`, and resets the backoff.
-    fn go_on(&mut self, position: &str) {
+    fn record_progress(&mut self, position: &str) {
         self.known.advance(version(position));
         self.position = Some(position.into());
         self.attempts = 0;
@@ -603,7 +604,7 @@ impl Watcher {
         if is_sure && self.failure.take().is_some() { self.tell(Event::Synced) } else { Ok(()) }
     }
 
-    fn report_words(&mut self, words: String) -> Outcome<()> {
+    fn report_failure(&mut self, words: String) -> Outcome<()> {
         if self.failure.as_ref() == Some(&words) {
             return Ok(());
         }
@@ -628,7 +629,7 @@ fn error_of(status: &RawValue) -> Result<KubeError, serde_json::Error> {
 }
 
 /// Formats an error together with its chain of causes.
-fn in_words(error: &KubeError) -> String {
+fn format_with_causes(error: &KubeError) -> String {
     let (mut text, mut cause) = (error.to_string(), std::error::Error::source(error));
     while let Some(error) = cause {
         text += &format!(": {error}");

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_of_ours_is_none() {
+    fn unknown_keys_parse_as_none() {
         let keys = [
             "",
             "wait/1",

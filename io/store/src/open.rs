@@ -23,15 +23,11 @@ use crate::{Clock, Durability};
 pub enum OpenError {
     /// The path is a directory instead of a file.
     #[error("{} is a directory, not a file: specify a file in it, for instance sqlite://{}/tartan.db", .path.display(), .path.display())]
-    IsFolder {
-        path: PathBuf,
-    },
+    IsFolder { path: PathBuf },
 
     /// The file is damaged, or not a database at all.
     #[error("{} is damaged or not a SQLite database: restore a backup, or move it away to begin with an empty store", .path.display())]
-    Corrupt {
-        path: PathBuf,
-    },
+    Corrupt { path: PathBuf },
 
     /// The file is a database of another program.
     #[error("{} is a database of another program (application id {found:#010x}): set `store` to a different file", .path.display())]
@@ -104,7 +100,7 @@ const SHARED_VFS: &str = "unix";
 const EXCLUSIVE_VFS: &str = "unix-excl";
 
 /// How long to wait for another process's write lock.
-const BUSY: Duration = Duration::from_secs(5);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Files below this size get an integrity check when they are opened. The check takes on the order of ten milliseconds.
 const PROBE_MAX: u64 = 16 << 20;
@@ -231,7 +227,7 @@ fn connect(path: &Path, vfs: &str) -> Result<Connection, OpenError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection =
         Connection::open_with_flags_and_vfs(path, flags, vfs).map_err(|source| sqlite(path, source))?;
-    connection.busy_timeout(BUSY).map_err(|source| sqlite(path, source))?;
+    connection.busy_timeout(BUSY_TIMEOUT).map_err(|source| sqlite(path, source))?;
     // SQLite silently falls back to read-only mode if it cannot write the file.
     if connection.is_readonly("main").map_err(|source| sqlite(path, source))? {
         // Find the cause. It is EROFS if the filesystem is mounted read-only, for example after a disk error.
@@ -302,7 +298,7 @@ fn prepare(connection: &mut Connection) -> rusqlite::Result<()> {
 /// Switches the database to WAL mode. Retries while it is busy, because SQLite's busy timeout does not apply when two processes
 /// switch a new file at the same time.
 fn use_write_ahead_log(connection: &Connection) -> rusqlite::Result<()> {
-    let deadline = Instant::now() + BUSY;
+    let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {
         match connection.pragma_update_and_check(None, "journal_mode", "WAL", |_| Ok(())) {
             Err(error)
@@ -350,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_to_become_root_because_a_disk_is_read_only() {
+    fn read_only_filesystem_is_not_a_permission_error() {
         let error = system(Path::new("/s.db"), Errno::EROFS.into());
         assert!(matches!(error, OpenError::System { .. }), "{error:?}");
     }

@@ -26,14 +26,14 @@ impl Sqlite {
     /// # Errors
     /// Returns an [`OpenError`] that explains what is wrong with the file and how to fix it.
     pub fn open(path: &Path) -> Result<Sqlite, OpenError> {
-        Sqlite::open_by(path, boot_clock)
+        Sqlite::open_with_clock(path, boot_clock)
     }
 
     /// Like [`Sqlite::open`], but times leases with `clock`.
     ///
     /// # Errors
     /// Fails in the same cases as [`Sqlite::open`].
-    pub fn open_by(path: &Path, clock: Clock) -> Result<Sqlite, OpenError> {
+    pub fn open_with_clock(path: &Path, clock: Clock) -> Result<Sqlite, OpenError> {
         Ok(Sqlite { database: Arc::new(open::open(path, clock)?) })
     }
 
@@ -42,7 +42,7 @@ impl Sqlite {
     ///
     /// # Errors
     /// Fails if SQLite rejects the settings.
-    pub fn leave_log(&self) -> Result<(), StoreError> {
+    pub fn disable_auto_checkpoint(&self) -> Result<(), StoreError> {
         self.database.statement(|connection| {
             connection.pragma_update_and_check(None, "wal_autocheckpoint", 0, |_| Ok(()))?;
             connection.pragma_update(None, "synchronous", "OFF")?;

@@ -17,7 +17,7 @@ use crate::lease::boot_clock;
 
 /// The socket on which a watcher is notified of commits. Dropping it removes the socket file.
 #[derive(Debug)]
-pub(crate) struct Bell {
+pub(crate) struct WakeSocket {
     socket: UnixDatagram,
     path: PathBuf,
 }
@@ -32,35 +32,35 @@ pub(crate) enum Audience {
 }
 
 /// The file name suffix of sockets that belong to watchers of private keys.
-const PRIVATE_BELL: &str = ".private";
+const PRIVATE_SUFFIX: &str = ".private";
 
 impl Audience {
     pub(crate) fn of(key: &str) -> Audience {
         if key.starts_with(PRIVATE) { Audience::Private } else { Audience::Everybody }
     }
 
-    fn has(self, bell: &OsStr) -> bool {
-        bell.as_bytes().ends_with(PRIVATE_BELL.as_bytes()) == (self == Audience::Private)
+    fn has(self, wake_socket: &OsStr) -> bool {
+        wake_socket.as_bytes().ends_with(PRIVATE_SUFFIX.as_bytes()) == (self == Audience::Private)
     }
 }
 
-impl Bell {
+impl WakeSocket {
     /// Binds a new notification socket in `folder`, and creates the directory if necessary. The socket starts out readable.
-    pub(crate) fn hang(folder: &Path, audience: Audience) -> io::Result<Bell> {
+    pub(crate) fn bind_in(folder: &Path, audience: Audience) -> io::Result<WakeSocket> {
         make_folder(folder)?;
         let dir = File::open(folder)?;
         // Process IDs repeat across PID namespaces and over time, so the name also includes the current time.
-        let end = if audience == Audience::Private { PRIVATE_BELL } else { "" };
+        let end = if audience == Audience::Private { PRIVATE_SUFFIX } else { "" };
         let name = format!("{}.{}{end}", std::process::id(), boot_clock()?.as_nanos());
         // The socket file appears just before the socket can receive, and a writer could remove it as stale. So bind it under a
         // hidden name that writers skip, and then rename it.
         let hidden = format!(".{name}");
-        let socket = UnixDatagram::bind(through(&dir, OsStr::new(&hidden)))?;
-        let bell = Bell { socket, path: folder.join(&name) };
-        fs::rename(folder.join(&hidden), &bell.path)?;
-        bell.socket.set_nonblocking(true)?;
-        ring_once(&dir, OsStr::new(&name))?;
-        Ok(bell)
+        let socket = UnixDatagram::bind(short_path(&dir, OsStr::new(&hidden)))?;
+        let wake_socket = WakeSocket { socket, path: folder.join(&name) };
+        fs::rename(folder.join(&hidden), &wake_socket.path)?;
+        wake_socket.socket.set_nonblocking(true)?;
+        ensure_notified(&dir, OsStr::new(&name))?;
+        Ok(wake_socket)
     }
 
     /// Discards all pending notifications, so that the socket is not readable until the next one arrives.
@@ -77,13 +77,13 @@ impl Bell {
     }
 }
 
-impl AsFd for Bell {
+impl AsFd for WakeSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 }
 
-impl Drop for Bell {
+impl Drop for WakeSocket {
     fn drop(&mut self) {
         // This fails if the whole directory was removed. After any other failure, the next writer removes the stale file.
         let _ = fs::remove_file(&self.path);
@@ -94,28 +94,28 @@ impl Drop for Bell {
 ///
 /// A failure is only logged, because the commit has already succeeded.
 pub(crate) fn ring(folder: &Path, audience: Audience) {
-    if let Err(error) = ring_all(folder, audience) {
+    if let Err(error) = try_notify_watchers(folder, audience) {
         tracing::warn!(folder = %folder.display(), %error, "cannot notify store watchers; they will see the change at their next poll");
     }
 }
 
-fn ring_all(folder: &Path, audience: Audience) -> io::Result<()> {
+fn try_notify_watchers(folder: &Path, audience: Audience) -> io::Result<()> {
     let dir = match File::open(folder) {
         Ok(dir) => dir,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
     let sender = sender()?;
-    for bell in fs::read_dir(folder)? {
-        let name = bell?.file_name();
+    for wake_socket in fs::read_dir(folder)? {
+        let name = wake_socket?.file_name();
         if !name.as_bytes().starts_with(b".") && audience.has(&name) {
-            ring_one(&sender, &dir, folder, &name);
+            notify_or_remove(&sender, &dir, folder, &name);
         }
     }
     Ok(())
 }
 
-fn ring_one(sender_of_all: &UnixDatagram, dir: &File, folder: &Path, name: &OsStr) {
+fn notify_or_remove(sender_of_all: &UnixDatagram, dir: &File, folder: &Path, name: &OsStr) {
     let sent = send(sender_of_all, dir, name).or_else(|error| match error.kind() {
         // Either the receiver's queue is full, or the shared sender's buffer is full of datagrams that other watchers have not
         // read. Retry with a new socket to tell these cases apart.
@@ -135,7 +135,7 @@ fn ring_one(sender_of_all: &UnixDatagram, dir: &File, folder: &Path, name: &OsSt
 }
 
 /// Notifies one socket. A full queue counts as success, because it means that writers have already notified the socket.
-fn ring_once(dir: &File, name: &OsStr) -> io::Result<()> {
+fn ensure_notified(dir: &File, name: &OsStr) -> io::Result<()> {
     match send(&sender()?, dir, name) {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(()),
         sent => sent,
@@ -143,7 +143,7 @@ fn ring_once(dir: &File, name: &OsStr) -> io::Result<()> {
 }
 
 fn send(sender: &UnixDatagram, dir: &File, name: &OsStr) -> io::Result<()> {
-    sender.send_to(&[1], through(dir, name)).map(|_| ())
+    sender.send_to(&[1], short_path(dir, name)).map(|_| ())
 }
 
 fn sender() -> io::Result<UnixDatagram> {
@@ -160,7 +160,7 @@ fn make_folder(folder: &Path) -> io::Result<()> {
 }
 
 /// Returns a short path to `name` through `/proc/self/fd`, because a socket address holds only 108 bytes of path (unix(7)).
-fn through(dir: &File, name: &OsStr) -> PathBuf {
+fn short_path(dir: &File, name: &OsStr) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name)
 }
 
@@ -169,14 +169,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bell_that_many_have_rung_has_rung() {
+    fn full_queue_counts_as_notified() {
         let folder = tempfile::tempdir().unwrap();
         let dir = File::open(folder.path()).unwrap();
-        let bell = UnixDatagram::bind(folder.path().join("bell")).unwrap();
-        bell.set_nonblocking(true).unwrap();
+        let wake_socket = UnixDatagram::bind(folder.path().join("bell")).unwrap();
+        wake_socket.set_nonblocking(true).unwrap();
         let name = OsStr::new("bell");
         while send(&sender().unwrap(), &dir, name).is_ok() {}
-        ring_once(&dir, name).unwrap();
-        assert_eq!(bell.recv(&mut [0]).unwrap(), 1);
+        ensure_notified(&dir, name).unwrap();
+        assert_eq!(wake_socket.recv(&mut [0]).unwrap(), 1);
     }
 }

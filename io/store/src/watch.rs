@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rusqlite::{Row, Transaction, params};
 
 use crate::database::{Database, Fault, from_column, to_column};
-use crate::wake::{Audience, Bell};
+use crate::wake::{Audience, WakeSocket};
 use crate::{Change, Entry, PRIVATE, Revision, StoreError, Watch};
 
 /// Number of revisions that the SQLite driver keeps. A watch that falls further behind must list again.
@@ -15,7 +15,7 @@ pub const LOG_KEEP: u64 = 10_000;
 /// A watch on the SQLite driver.
 pub(crate) struct SqliteWatch {
     database: Arc<Database>,
-    bell: Bell,
+    wake_socket: WakeSocket,
     range: Range,
     last: Revision,
 }
@@ -26,23 +26,24 @@ impl SqliteWatch {
         prefix: &str,
         after: Revision,
     ) -> Result<SqliteWatch, StoreError> {
-        let bell = Bell::hang(&database.watchers, Audience::of(prefix)).map_err(Fault::from);
-        let bell = database.tell(bell)?;
-        Ok(SqliteWatch { database, bell, range: Range::of(prefix), last: after })
+        let wake_socket = WakeSocket::bind_in(&database.watchers, Audience::of(prefix)).map_err(Fault::from);
+        let wake_socket = database.tell(wake_socket)?;
+        Ok(SqliteWatch { database, wake_socket, range: Range::of(prefix), last: after })
     }
 }
 
 impl Watch for SqliteWatch {
     fn changes(&mut self) -> Result<Vec<Change>, StoreError> {
         // Drain the notifications before reading, so that a write during the read wakes the watch again.
-        self.database.tell(self.bell.drain().map_err(Fault::from))?;
+        self.database.tell(self.wake_socket.drain().map_err(Fault::from))?;
         let (changes, last) = self.database.read(|transaction| {
             let log = Log::read(transaction)?;
             if !log.continues(self.last) {
                 return Err(StoreError::Compacted.into());
             }
             let quiet = log.newest == self.last;
-            let changes = if quiet { Vec::new() } else { read_on(transaction, self.last, &self.range)? };
+            let changes =
+                if quiet { Vec::new() } else { changes_since(transaction, self.last, &self.range)? };
             Ok((changes, log.newest))
         })?;
         self.last = last;
@@ -52,7 +53,7 @@ impl Watch for SqliteWatch {
 
 impl AsFd for SqliteWatch {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.bell.as_fd()
+        self.wake_socket.as_fd()
     }
 }
 
@@ -115,7 +116,11 @@ impl Log {
 }
 
 /// Returns the latest change of each key in `range` that changed after `last`. A logged key that has no entry was deleted.
-fn read_on(transaction: &Transaction<'_>, last: Revision, range: &Range) -> rusqlite::Result<Vec<Change>> {
+fn changes_since(
+    transaction: &Transaction<'_>,
+    last: Revision,
+    range: &Range,
+) -> rusqlite::Result<Vec<Change>> {
     let mut statement = transaction.prepare_cached(
         "SELECT changed.key, changed.revision, entry.value
          FROM (SELECT key, max(revision) AS revision FROM log

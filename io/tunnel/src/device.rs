@@ -20,7 +20,7 @@ use crate::{TunnelError, sys};
 /// The device node through which TUN and TAP devices are created.
 const TUN: &str = "/dev/net/tun";
 /// Delay before the next attempt to open a device after a failure.
-const RETRY: Duration = Duration::from_secs(1);
+const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
 /// The layer of a device's packets: IP for TUN, Ethernet for TAP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(crate) enum Layer {
 pub(crate) struct Port {
     layer: Layer,
     /// True if the device is multi-queue, with one queue for each thread.
-    has_queues: bool,
+    is_multi_queue: bool,
     device: Option<Device>,
     /// The time of the next attempt to open the device while it is closed.
     open_at: Moment,
@@ -45,7 +45,7 @@ pub(crate) struct Port {
 pub(crate) struct Device {
     file: File,
     /// True if the device supports UDP segmentation offload (Linux 6.2 and later).
-    pub(crate) takes_udp: bool,
+    pub(crate) supports_udp_offload: bool,
 }
 
 impl Layer {
@@ -58,8 +58,8 @@ impl Layer {
 }
 
 impl Port {
-    pub(crate) fn new(layer: Layer, has_queues: bool, device: Option<Device>, open_at: Moment) -> Port {
-        Port { layer, has_queues, device, open_at }
+    pub(crate) fn new(layer: Layer, is_multi_queue: bool, device: Option<Device>, open_at: Moment) -> Port {
+        Port { layer, is_multi_queue, device, open_at }
     }
 
     /// Returns the descriptor to poll for packets, or None while the device is closed.
@@ -98,14 +98,14 @@ impl Port {
     }
 
     fn open(&mut self, now: Moment) {
-        match Device::open(self.layer, self.has_queues) {
+        match Device::open(self.layer, self.is_multi_queue) {
             Ok(device) => {
                 info!("opened the device {}", self.layer.device());
                 self.device = Some(device);
             }
             Err(error) => {
                 warn!("{error}");
-                self.open_at = now + RETRY;
+                self.open_at = now + REOPEN_DELAY;
             }
         }
     }
@@ -113,26 +113,26 @@ impl Port {
 
 impl Device {
     /// Opens the device and sets it up, creating it if necessary. The device persists after it is closed.
-    pub(crate) fn open(layer: Layer, has_queues: bool) -> Result<Device, TunnelError> {
+    pub(crate) fn open(layer: Layer, is_multi_queue: bool) -> Result<Device, TunnelError> {
         let name = layer.device();
-        let device = Device::attach(layer, has_queues);
+        let device = Device::attach(layer, is_multi_queue);
         let device = device.map_err(|source| TunnelError::Device { name: name.clone(), source })?;
         Rtnl::open()?.set_up(&name)?;
         Ok(device)
     }
 
-    fn attach(layer: Layer, has_queues: bool) -> io::Result<Device> {
+    fn attach(layer: Layer, is_multi_queue: bool) -> io::Result<Device> {
         let file = OpenOptions::new().read(true).write(true).custom_flags(O_NONBLOCK).open(TUN)?;
         let kind = if layer == Layer::Ip { IFF_TUN } else { IFF_TAP };
-        let queues = if has_queues { IFF_MULTI_QUEUE } else { 0 };
+        let queues = if is_multi_queue { IFF_MULTI_QUEUE } else { 0 };
         sys::attach(&file, &layer.device(), kind | IFF_NO_PI | IFF_VNET_HDR | queues)?;
         let tcp = TUN_F_CSUM | TUN_F_TSO4 | TUN_F_TSO6;
-        let takes_udp = sys::set_offload(&file, tcp | TUN_F_USO4 | TUN_F_USO6).is_ok();
-        if !takes_udp {
+        let supports_udp_offload = sys::set_offload(&file, tcp | TUN_F_USO4 | TUN_F_USO6).is_ok();
+        if !supports_udp_offload {
             sys::set_offload(&file, tcp)?;
         }
         sys::persist(&file)?;
-        Ok(Device { file, takes_udp })
+        Ok(Device { file, supports_udp_offload })
     }
 
     fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {

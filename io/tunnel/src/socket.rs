@@ -14,7 +14,7 @@ use crate::TunnelError;
 use tartan_kernel::buffers;
 
 /// Size of the socket's send and receive buffers, in bytes. The usual 200 KB hold only three 64 KB GSO packets.
-const ROOM: usize = 8 << 20;
+const SOCKET_BUFFER_SIZE: usize = 8 << 20;
 
 /// A UDP socket of one address family, bound to one of this node's addresses.
 #[derive(Debug)]
@@ -49,8 +49,8 @@ impl DatagramSocket {
         setsockopt(&socket, sockopt::ReusePort, &is_shared)?;
         // Allow binding to an address that is not yet assigned to an interface.
         setsockopt(&socket, sockopt::IpFreebind, &true)?;
-        buffers::set_receive_buffer(&socket, ROOM)?;
-        buffers::set_send_buffer(&socket, ROOM)?;
+        buffers::set_receive_buffer(&socket, SOCKET_BUFFER_SIZE)?;
+        buffers::set_send_buffer(&socket, SOCKET_BUFFER_SIZE)?;
         socket.bind(&address.into())?;
         let socket = UdpSocket::from(socket);
         let state = DatagramSocket::prepare(&socket)?;
@@ -83,17 +83,17 @@ impl DatagramSocket {
     /// Sends a batch of datagrams. Returns false if they are too large for the link. Any other error drops them silently, as
     /// the network may also do.
     pub(crate) fn send(&mut self, datagrams: &Datagrams<'_>) -> bool {
-        let is_train = datagrams.bytes.len() > datagrams.size;
+        let is_batch = datagrams.bytes.len() > datagrams.size;
         let could_segment = self.state.max_gso_segments() > 1;
-        let is_cut_by_kernel = is_train && could_segment;
-        let mut sent = if is_train && !is_cut_by_kernel {
+        let uses_gso = is_batch && could_segment;
+        let mut sent = if is_batch && !uses_gso {
             self.send_each(datagrams)
         } else {
             self.transmit(datagrams, datagrams.bytes)
         };
         // Retry without GSO. The NIC may not support it, or the cause may be different: before Linux 6.14, oversized datagrams
         // give the same error.
-        if is_cut_by_kernel && matches!(errno(&sent), Some(libc::EINVAL | libc::EIO)) {
+        if uses_gso && matches!(errno(&sent), Some(libc::EINVAL | libc::EIO)) {
             sent = self.send_each(datagrams);
         }
         // quinn-udp disables GSO permanently after any such error, even for a single datagram to a blackhole route. That is

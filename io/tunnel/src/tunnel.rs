@@ -40,7 +40,7 @@ impl Tunnel {
                 node: config.node,
                 queue,
                 mtu: config.mtu,
-                joins_udp: device.takes_udp,
+                joins_udp: device.supports_udp_offload,
                 random: config.random,
             };
             let (commands, inbox) = tartan_threads::inbox::open().map_err(TunnelError::Start)?;
@@ -50,7 +50,7 @@ impl Tunnel {
                 sockets,
                 packets: Port::new(Layer::Ip, queues > 1, Some(device), worker::now()),
                 frames: None,
-                has_queues: queues > 1,
+                is_multi_queue: queues > 1,
                 inbox,
                 report: if queue == 0 { report.clone() } else { only_handshakes(report.clone()) },
                 packet,

@@ -21,7 +21,7 @@ use crate::socket::DatagramSocket;
 /// Maximum number of packets read from one device before the other devices and sockets are served.
 const BATCH: usize = 64;
 /// Buffer size for the largest packet plus its virtio-net header.
-const LONGEST: usize = 66_000;
+const MAX_PACKET_SIZE: usize = 66_000;
 /// Number of buffers filled by one receive call. Each has `BUFFER` bytes, the most that the kernel coalesces with GRO.
 const BUFFERS: usize = 4;
 const BUFFER: usize = 1 << 16;
@@ -47,7 +47,7 @@ pub(crate) struct Worker {
     /// The TAP device for Ethernet frames, if the segment is in use.
     pub(crate) frames: Option<Port>,
     /// True if the devices are multi-queue, with one queue for each thread.
-    pub(crate) has_queues: bool,
+    pub(crate) is_multi_queue: bool,
     pub(crate) inbox: Inbox<Command>,
     pub(crate) report: Report,
     pub(crate) packet: Vec<u8>,
@@ -62,7 +62,7 @@ pub(crate) fn now() -> Moment {
 
 /// Allocates a worker's buffers: one for a packet from the device, and several for received datagrams.
 pub(crate) fn buffers() -> (Vec<u8>, Vec<Vec<u8>>) {
-    (vec![0; LONGEST], (0..BUFFERS).map(|_| vec![0; BUFFER]).collect())
+    (vec![0; MAX_PACKET_SIZE], (0..BUFFERS).map(|_| vec![0; BUFFER]).collect())
 }
 
 impl Worker {
@@ -93,7 +93,7 @@ impl Worker {
 
     fn use_segment(&mut self, is_used: bool) {
         let before = self.frames.take().filter(|_| is_used);
-        let open = || Port::new(Layer::Ethernet, self.has_queues, None, now());
+        let open = || Port::new(Layer::Ethernet, self.is_multi_queue, None, now());
         self.frames = before.or_else(|| is_used.then(open));
     }
 

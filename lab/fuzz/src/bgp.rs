@@ -13,12 +13,12 @@ use tartan_bgp::{Attributes, Decoding, Message, PathReport, Segment, encode_upda
 use tartan_model::{Cidr, Family};
 
 use choices::Choices;
-use peer::{Line, PEER_AS};
+use peer::{PEER_AS, SpeakerHarness};
 use rfc7606::Action;
 use update::Case;
 
 /// The MED that marks routes announced before the UPDATE under test. No route in that UPDATE has this MED.
-const OLD: Option<u32> = Some(77);
+const OLD_ROUTE_MED: Option<u32> = Some(77);
 
 /// Checks that the speaker handles an UPDATE as RFC 7606 requires. The fuzzer input selects the message's content and its
 /// defects.
@@ -26,13 +26,13 @@ const OLD: Option<u32> = Some(77);
 fn updates() {
     bolero::check!().for_each(|input: &[u8]| {
         let mut choices = Choices::new(input);
-        let how = agreement(&mut choices);
+        let how = choose_session_parameters(&mut choices);
         let case = Case::choose(&mut choices, &how);
-        let mut line = Line::new(&how);
+        let mut line = SpeakerHarness::new(&how);
         let connection = line.accept();
-        line.greet(connection, &how);
-        line.say(connection, &all_routes(&how));
-        line.say(connection, &Message::Update.encode(&case.body));
+        line.open_session(connection, &how);
+        line.send_from_peer(connection, &all_routes(&how));
+        line.send_from_peer(connection, &Message::Update.encode(&case.body));
 
         let mut expected: BTreeMap<Cidr, bool> = update::prefixes().map(|prefix| (prefix, false)).collect();
         match case.action {
@@ -43,28 +43,28 @@ fn updates() {
         expected.retain(|prefix, _| !case.withdrawn.contains(prefix));
         let paths: Vec<PathReport> = line.paths().collect();
         let known: BTreeMap<Cidr, bool> =
-            paths.iter().map(|path| (path.prefix, path.attributes.med != OLD)).collect();
+            paths.iter().map(|path| (path.prefix, path.attributes.med != OLD_ROUTE_MED)).collect();
         assert_eq!(known, expected, "wrong set of routes (true marks a new route): {case:?}");
-        let refusals: &[u8] = if case.action == Action::Reset { &[3] } else { &[] };
-        assert_eq!(line.refusals, refusals, "{case:?}");
-        for path in paths.iter().filter(|path| path.attributes.med != OLD) {
-            for (code, has, is_expected) in &case.judged {
+        let notification_codes: &[u8] = if case.action == Action::Reset { &[3] } else { &[] };
+        assert_eq!(line.notification_codes, notification_codes, "{case:?}");
+        for path in paths.iter().filter(|path| path.attributes.med != OLD_ROUTE_MED) {
+            for (code, has, is_expected) in &case.expected_attributes {
                 assert_eq!(has(&path.attributes), *is_expected, "attribute {code}: {case:?}");
             }
         }
     });
 }
 
-/// Checks that the invariants of [`Line`] hold whatever the peer does. The fuzzer input is a list of steps.
+/// Checks that the invariants of [`SpeakerHarness`] hold whatever the peer does. The fuzzer input is a list of steps.
 #[test]
 fn sessions() {
     bolero::check!().for_each(|input: &[u8]| {
         let mut choices = Choices::new(input);
-        let how = agreement(&mut choices);
-        let mut line = Line::new(&how);
+        let how = choose_session_parameters(&mut choices);
+        let mut line = SpeakerHarness::new(&how);
         if choices.below(2) == 0 {
             let connection = line.accept();
-            line.greet(connection, &how);
+            line.open_session(connection, &how);
         }
         while let Some(step) = choices.next() {
             let connection = line.connection(usize::from(step / 8));
@@ -78,7 +78,7 @@ fn sessions() {
                 },
                 (7, _) => line.wait(choices.below(256)),
                 (_, None) => {}
-                (kind, Some(connection)) => line.say(connection, &message(kind, choices.part())),
+                (kind, Some(connection)) => line.send_from_peer(connection, &message(kind, choices.part())),
             }
         }
     });
@@ -92,7 +92,7 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
 }
 
 /// Chooses the session parameters that the peer and the speaker negotiate.
-fn agreement(choices: &mut Choices<'_>) -> Decoding {
+fn choose_session_parameters(choices: &mut Choices<'_>) -> Decoding {
     let bits = choices.below(8);
     Decoding {
         is_internal: bits & 1 != 0,
@@ -111,7 +111,7 @@ fn all_routes(how: &Decoding) -> Vec<u8> {
         };
         let attributes = Attributes {
             as_path: vec![Segment::Sequence(vec![PEER_AS])],
-            med: OLD,
+            med: OLD_ROUTE_MED,
             local_pref: Some(100),
             ..Attributes::own(next_hop)
         };

@@ -66,7 +66,7 @@ fn objects() {
     bolero::check!().for_each(|input: &[u8]| {
         let Ok(text) = std::str::from_utf8(input) else { return };
         match parse("f", text) {
-            Ok(objects) => objects.iter().for_each(holds),
+            Ok(objects) => objects.iter().for_each(check_object),
             Err(ObjectError::Text { line, column, .. }) => {
                 let lines = text.split(['\n', '\r']).count() as u64;
                 assert!((1..=lines + 1).contains(&line) && column > 0, "{line}:{column} of {lines} lines");
@@ -77,7 +77,7 @@ fn objects() {
 }
 
 /// Asserts that the object survives a JSON round trip, and that a policy compiles to a consistent result.
-fn holds(object: &Object) {
+fn check_object(object: &Object) {
     let stored = serde_json::to_string(object).unwrap();
     assert_eq!(&serde_json::from_str::<Object>(&stored).unwrap(), object, "{stored}");
     let mut book = Rulebook::default();

@@ -11,9 +11,9 @@ use crate::bgp::choices::Choices;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Number of ticks at the same instant after which a node counts as stuck in a busy loop.
-const RESTLESS: usize = 1000;
+const MAX_TICKS_PER_INSTANT: usize = 1000;
 /// Maximum number of messages that a node may send in response to one message.
-const MOST_ANSWERS: usize = 64;
+const MAX_RESPONSES: usize = 64;
 
 fn address(node: usize) -> SocketAddr {
     SocketAddr::from(([10, 9, 0, u8::try_from(node + 1).unwrap()], 8474))
@@ -87,25 +87,25 @@ impl Wire {
                     let place = choices.below(256) * choices.below(256) % message.len();
                     message[place] ^= choices.next().unwrap_or(0);
                 }
-                self.hear(to, message);
+                self.receive(to, message);
             }
             _ => {
                 let message = choices.part().to_vec();
-                self.hear(to, message);
+                self.receive(to, message);
             }
         }
     }
 
     fn deliver(&mut self) {
         if let Some((to, message)) = self.waiting.pop_front() {
-            self.hear(to, message);
+            self.receive(to, message);
         }
     }
 
-    fn hear(&mut self, to: usize, message: Vec<u8>) {
+    fn receive(&mut self, to: usize, message: Vec<u8>) {
         let before = self.seen.len();
         self.input(to, Input::Message(address(1 - to), message));
-        assert!(self.seen.len() <= before + MOST_ANSWERS, "{} answers", self.seen.len() - before);
+        assert!(self.seen.len() <= before + MAX_RESPONSES, "{} answers", self.seen.len() - before);
     }
 
     fn input(&mut self, node: usize, input: Input) {
@@ -142,7 +142,7 @@ impl Wire {
                     self.nodes[node].tick(now(self.now));
                     self.collect(node);
                     calls += 1;
-                    assert!(calls < RESTLESS, "node {node} is stuck in a busy loop");
+                    assert!(calls < MAX_TICKS_PER_INSTANT, "node {node} is stuck in a busy loop");
                 }
             }
         }

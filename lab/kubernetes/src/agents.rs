@@ -31,7 +31,7 @@ use crate::pki::{self, AUTHORITY, Authority};
 use crate::proxy::Proxy;
 
 /// Maximum time for the agents to start and find each other.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The line in the agent's configuration that selects the Kubernetes store.
 const STORE: &str = "store = \"kubernetes\"\n";
@@ -181,7 +181,7 @@ impl Agents {
         fs::write(&wrapper, script)?;
         fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
         agent::start_by(lab, node, &wrapper)?;
-        wait_until("the script has started the agent", PATIENCE, || agent::pid(lab, node).is_some())?;
+        wait_until("the script has started the agent", STARTUP_TIMEOUT, || agent::pid(lab, node).is_some())?;
         Ok(account.join("token"))
     }
 
@@ -192,7 +192,7 @@ impl Agents {
     pub fn wait(&self) -> Result<()> {
         let nodes = state::load(self.name())?.nodes;
         nodes.iter().try_for_each(|node| {
-            agent::wait_until_healthy(self.name(), &node.name, nodes.len() - 1, PATIENCE, &|| Ok(()))
+            agent::wait_until_healthy(self.name(), &node.name, nodes.len() - 1, STARTUP_TIMEOUT, &|| Ok(()))
         })
     }
 

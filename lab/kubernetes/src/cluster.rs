@@ -15,10 +15,10 @@ use tartan_netlab::names::{DIRECTORY, LabName};
 use tartan_netlab::{parallel, wire};
 
 use crate::cache::{Cache, Release};
+use crate::cgroups;
 use crate::command::run;
 use crate::control::{self, Control};
 use crate::daemon::{ends_of_logs, wait_until};
-use crate::groups;
 use crate::kubeadm::{self, Options};
 use crate::node::Node;
 
@@ -74,9 +74,9 @@ impl Cluster {
     /// Fails if something cannot be removed. Everything else is still removed.
     pub fn down(lab: &LabName) -> Result<bool> {
         let nodes = fs::read_dir(lab.directory()).into_iter().flatten().flatten();
-        let groups: Vec<_> = nodes.flat_map(|node| groups::of_node(&node.path())).collect();
+        let groups: Vec<_> = nodes.flat_map(|node| cgroups::of_node(&node.path())).collect();
         let was_there = tartan_netlab::down::down(lab);
-        let removed = groups::remove(&groups);
+        let removed = cgroups::remove(&groups);
         let was_there = was_there?;
         removed.map(|()| was_there)
     }
@@ -104,7 +104,7 @@ impl Cluster {
 
     /// Returns the control plane's node and the workers.
     pub fn all_nodes(&self) -> [Node; 3] {
-        let nodes = [(control::PLACE, control::INDEX), ("n1", 1), ("n2", 2)];
+        let nodes = [(control::CONTROL_MACHINE, control::INDEX), ("n1", 1), ("n2", 2)];
         nodes.map(|(name, index)| Node::new(&self.lab, &self.cache, name, index))
     }
 

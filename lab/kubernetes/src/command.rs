@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_fed_and_say_why_they_fail() {
+    fn commands_get_stdin_and_errors_include_stderr() {
         feed(Command::new("grep").args(["-q", "a"]), "a\n").unwrap();
         let error = run(Command::new("sh").args(["-c", "echo no >&2; exit 3"])).unwrap_err().to_string();
         assert!(error.starts_with("sh -c ") && error.ends_with("(exit status: 3): no"), "{error}");

@@ -21,8 +21,8 @@ use crate::daemon::Daemon;
 use crate::pki::{self, Authority, Subject};
 
 /// The names of the simulated machines that run the control plane and the proxy.
-pub(crate) const PLACE: &str = "control";
-const PROXY_PLACE: &str = "proxy";
+pub(crate) const CONTROL_MACHINE: &str = "control";
+const PROXY_MACHINE: &str = "proxy";
 /// The Service CIDR. Its first address belongs to the API server.
 const SERVICES: &str = "10.96.0.0/16";
 const API_SERVICE: &str = "10.96.0.1";
@@ -38,7 +38,7 @@ pub const TOKENS: [&str; 2] = ["lab-agent", "lab-agent-renewed"];
 /// The group of the agents' service accounts. The audit log records only this group's requests.
 const ACCOUNTS: &str = "system:serviceaccounts:tartan-system";
 /// Maximum time for etcd or the API server to start on a busy machine.
-const START: Duration = Duration::from_secs(90);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The control plane of a cluster.
 #[derive(Debug, Clone)]
@@ -63,7 +63,7 @@ pub enum ControlProgram {
 impl Control {
     /// Creates the machine and the certificates for an API server without kubeadm.
     pub(crate) fn prepare(&self, authority: &Authority) -> Result<()> {
-        wire::plug(&self.lab, PLACE, INDEX, self.layout)?;
+        wire::plug(&self.lab, CONTROL_MACHINE, INDEX, self.layout)?;
         let folder = self.folder();
         fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         let names = [
@@ -76,11 +76,11 @@ impl Control {
             self.server()?.to_string(),
             self.proxy()?.to_string(),
         ];
-        let server = Subject { user: "kube-apiserver", group: None, serves_at: &names };
+        let server = Subject { user: "kube-apiserver", group: None, alt_names: &names };
         authority.issue(&folder, "server", server)?;
         pki::write_token_keys(&folder)?;
-        let admin = Subject { user: "admin", group: Some("system:masters"), serves_at: &[] };
-        authority.admit(
+        let admin = Subject { user: "admin", group: Some("system:masters"), alt_names: &[] };
+        authority.issue_kubeconfig(
             &folder,
             "admin",
             admin,
@@ -104,7 +104,7 @@ impl Control {
     /// Returns the control plane's directory. It holds certificates, logs, etcd's data, and `audit.log` with the requests of
     /// agents in pods.
     pub fn folder(&self) -> PathBuf {
-        self.lab.directory().join(PLACE)
+        self.lab.directory().join(CONTROL_MACHINE)
     }
 
     /// Returns the API server's address.
@@ -125,7 +125,7 @@ impl Control {
 
     /// Creates the proxy's machine, and starts the proxy.
     pub(crate) fn start_proxy(&self) -> Result<()> {
-        wire::plug(&self.lab, PROXY_PLACE, PROXY_INDEX, self.layout)?;
+        wire::plug(&self.lab, PROXY_MACHINE, PROXY_INDEX, self.layout)?;
         self.start(ControlProgram::Proxy)
     }
 
@@ -151,9 +151,9 @@ impl Control {
     /// Fails if either is not ready in time.
     pub fn start_api(&self) -> Result<()> {
         self.start(ControlProgram::Etcd)?;
-        let netns = wire::open(&self.lab.netns(PLACE))?;
+        let netns = wire::open(&self.lab.netns(CONTROL_MACHINE))?;
         let listens = || netns::run_in(netns.as_fd(), || TcpStream::connect(ETCD).is_ok()).unwrap_or(false);
-        self.daemon(ControlProgram::Etcd).wait("etcd listens", START, listens)?;
+        self.daemon(ControlProgram::Etcd).wait("etcd listens", STARTUP_TIMEOUT, listens)?;
         self.start(ControlProgram::ApiServer)?;
         self.wait()
     }
@@ -167,7 +167,7 @@ impl Control {
             let answer = self.kubectl(&["get", "--raw", "/readyz"]).output();
             answer.is_ok_and(|answer| answer.stdout.starts_with(b"ok"))
         };
-        self.daemon(ControlProgram::ApiServer).wait("the API server is ready", START, answers)
+        self.daemon(ControlProgram::ApiServer).wait("the API server is ready", STARTUP_TIMEOUT, answers)
     }
 
     /// Returns a `kubectl` command that runs as the cluster's administrator and bypasses the proxy.
@@ -210,9 +210,9 @@ impl Control {
 
     fn daemon(&self, program: ControlProgram) -> Daemon {
         let (place, name) = match program {
-            ControlProgram::Etcd => (PLACE, "etcd"),
-            ControlProgram::ApiServer => (PLACE, "kube-apiserver"),
-            ControlProgram::Proxy => (PROXY_PLACE, "tartan-kubernetes"),
+            ControlProgram::Etcd => (CONTROL_MACHINE, "etcd"),
+            ControlProgram::ApiServer => (CONTROL_MACHINE, "kube-apiserver"),
+            ControlProgram::Proxy => (PROXY_MACHINE, "tartan-kubernetes"),
         };
         Daemon::new(self.lab.netns(place), &self.folder(), name)
     }

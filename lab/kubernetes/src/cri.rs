@@ -25,7 +25,7 @@ use wire::{
 };
 
 /// Default timeout of a CRI call. It is the same as the kubelet's.
-const PATIENCE: Duration = Duration::from_secs(240);
+const CALL_TIMEOUT: Duration = Duration::from_secs(240);
 /// The DNS server configured for pods, which need not exist. Without one, the runtime would look for the host's DNS
 /// configuration.
 const DNS: &str = "10.96.0.10";
@@ -90,7 +90,8 @@ impl Cri {
     /// # Errors
     /// Fails if the runtime does not respond.
     pub fn status(&self) -> Result<(bool, Option<String>)> {
-        let answer: StatusResponse = self.call("/runtime.v1.RuntimeService/Status", Empty {}, PATIENCE)?;
+        let answer: StatusResponse =
+            self.call("/runtime.v1.RuntimeService/Status", Empty {}, CALL_TIMEOUT)?;
         let conditions = answer.status.unwrap_or_default().conditions;
         let find = |kind: &str| conditions.iter().find(|condition| condition.kind == kind);
         let network = find("NetworkReady").filter(|condition| !condition.status);
@@ -103,7 +104,7 @@ impl Cri {
     /// # Errors
     /// Fails with the runtime's error message.
     pub fn run(&self, pod: &NewPod) -> Result<String> {
-        self.run_within(pod, PATIENCE)
+        self.run_within(pod, CALL_TIMEOUT)
     }
 
     /// Like [`Cri::run`], but with the timeout `limit`. On timeout, the runtime kills the CNI plugin.
@@ -122,7 +123,7 @@ impl Cri {
     /// Fails with the runtime's error message.
     pub fn stop(&self, id: &str) -> Result<()> {
         let request = SandboxId { id: id.into() };
-        self.call::<_, Empty>("/runtime.v1.RuntimeService/StopPodSandbox", request, PATIENCE).map(drop)
+        self.call::<_, Empty>("/runtime.v1.RuntimeService/StopPodSandbox", request, CALL_TIMEOUT).map(drop)
     }
 
     /// Removes a pod. The runtime calls the CNI plugin once more for this.
@@ -131,7 +132,7 @@ impl Cri {
     /// Fails with the runtime's error message.
     pub fn remove(&self, id: &str) -> Result<()> {
         let request = SandboxId { id: id.into() };
-        self.call::<_, Empty>("/runtime.v1.RuntimeService/RemovePodSandbox", request, PATIENCE).map(drop)
+        self.call::<_, Empty>("/runtime.v1.RuntimeService/RemovePodSandbox", request, CALL_TIMEOUT).map(drop)
     }
 
     /// Returns all pods, including stopped ones.
@@ -140,7 +141,7 @@ impl Cri {
     /// Fails with the runtime's error message.
     pub fn list(&self) -> Result<Vec<Pod>> {
         let answer: ListPodSandboxResponse =
-            self.call("/runtime.v1.RuntimeService/ListPodSandbox", Empty {}, PATIENCE)?;
+            self.call("/runtime.v1.RuntimeService/ListPodSandbox", Empty {}, CALL_TIMEOUT)?;
         let pod = |item: wire::PodSandbox| {
             let PodSandboxMetadata { name, namespace, .. } = item.metadata.unwrap_or_default();
             Pod { id: item.id, namespace, name, is_ready: item.state == wire::READY }
@@ -155,7 +156,7 @@ impl Cri {
     pub fn details(&self, id: &str) -> Result<Details> {
         let request = PodSandboxStatusRequest { id: id.into(), verbose: true };
         let answer: PodSandboxStatusResponse =
-            self.call("/runtime.v1.RuntimeService/PodSandboxStatus", request, PATIENCE)?;
+            self.call("/runtime.v1.RuntimeService/PodSandboxStatus", request, CALL_TIMEOUT)?;
         let info: Value = serde_json::from_str(answer.info.get("info").map_or("", String::as_str))
             .context("the runtime returned no information about the pod's process")?;
         let pid = info.get("pid").and_then(Value::as_u64).and_then(|pid| u32::try_from(pid).ok());

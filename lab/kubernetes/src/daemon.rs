@@ -18,11 +18,11 @@ use tartan_netlab::{process, wire};
 /// Number of bytes of a process name that the kernel keeps (proc_pid_comm(5)).
 const NAME_BYTES: usize = 15;
 /// Time that a process gets to exit before it is killed with SIGKILL.
-const STOP: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of lines shown from the end of each log when startup fails.
 const LOG_LINES: usize = 5;
 /// Delay between checks of a condition that is expensive to check, for example because it starts a process.
-const PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A handle to a program in a network namespace. The program need not be running.
 #[derive(Debug, Clone)]
@@ -61,7 +61,7 @@ impl Daemon {
     pub(crate) fn end(&self, signal: Signal) -> Result<()> {
         let netns = netns::id(wire::open(&self.netns)?.as_fd())?;
         for pid in self.processes()? {
-            if !process::end(pid, netns, signal, STOP) {
+            if !process::end(pid, netns, signal, STOP_TIMEOUT) {
                 bail!("{} (process {pid}) did not exit, even after SIGKILL", self.name);
             }
         }
@@ -83,11 +83,15 @@ pub(crate) fn wait_until(what: &str, patience: Duration, mut holds: impl FnMut()
     let holds_at_last = process::wait_until(patience, || {
         let holds = holds();
         if !holds {
-            sleep(PAUSE);
+            sleep(POLL_INTERVAL);
         }
         holds
     });
-    if holds_at_last { Ok(()) } else { bail!("timed out after {} s waiting until {what}", patience.as_secs()) }
+    if holds_at_last {
+        Ok(())
+    } else {
+        bail!("timed out after {} s waiting until {what}", patience.as_secs())
+    }
 }
 
 /// Returns the last lines of every log file in the subdirectories of the lab's directory.

@@ -7,13 +7,13 @@
 
 mod agents;
 mod cache;
+mod cgroups;
 mod cluster;
 mod command;
 mod control;
 pub mod cri;
 mod daemon;
 pub mod fetch;
-mod groups;
 mod image;
 mod kubeadm;
 mod node;

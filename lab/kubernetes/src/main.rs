@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_say_what_is_wrong_with_the_server() {
+    fn fault_flags_are_parsed() {
         let faults = |flags: &[&str]| {
             let words = [&["tartan-kubernetes", "fault"][..], flags].concat();
             match Cli::try_parse_from(words).map(|cli| cli.verb) {

@@ -21,10 +21,10 @@ use tartan_netlab::programs::spawn_in;
 use tartan_netlab::wire::{self, Layout};
 
 use crate::cache::{Cache, Release};
+use crate::cgroups;
 use crate::command::run;
 use crate::cri::Cri;
 use crate::daemon::Daemon;
-use crate::groups;
 use crate::image::PLAIN;
 
 const START: &str = include_str!("../node/start.sh");
@@ -34,7 +34,7 @@ const PATH: &str = "/run/cache/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The directory in which a node sees the programs built from this workspace.
 pub const WORKSPACE: &str = "/run/workspace";
 /// Maximum time to wait for containerd to respond after it starts.
-const ANSWER: Duration = Duration::from_secs(30);
+const RUNTIME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A handle to a node. The node need not be running.
 #[derive(Debug, Clone)]
@@ -90,7 +90,7 @@ impl Node {
             run(Command::new("mount").args(["-t", "tmpfs", "-o", "mode=755", "tmpfs"]).arg(&disk))?;
             self.configure_runtime("/opt/cni/bin", "/etc/cni/net.d")?;
         }
-        let groups = groups::create(&folder, &self.lab.netns(&self.name))?;
+        let groups = cgroups::create(&folder, &self.lab.netns(&self.name))?;
         let groups: Vec<_> = groups.iter().map(|group| group.to_string_lossy()).collect();
         let mut command = Command::new("sh");
         command.args([
@@ -129,7 +129,7 @@ impl Node {
     /// Fails if the node is not running.
     pub fn halt(&self, layout: Layout) -> Result<()> {
         kill(self.first_process()?, Signal::SIGKILL)?;
-        groups::remove(&groups::of_node(&self.folder()))?;
+        cgroups::remove(&cgroups::of_node(&self.folder()))?;
         wire::unplug(&self.lab, self.index, layout)?;
         Ok(netns::remove(&self.lab.netns(&self.name)).map(drop)?)
     }
@@ -169,7 +169,7 @@ conf_dir = "{config}"
 
     fn wait_for_runtime(&self) -> Result<()> {
         let answers = || self.cri().and_then(|cri| cri.status()).is_ok();
-        self.daemon("containerd").wait("containerd answers", ANSWER, answers)
+        self.daemon("containerd").wait("containerd answers", RUNTIME_TIMEOUT, answers)
     }
 
     /// Runs a shell script on the node, and returns its output.

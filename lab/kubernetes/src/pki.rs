@@ -20,7 +20,7 @@ pub(crate) struct Subject<'a> {
     pub(crate) user: &'a str,
     pub(crate) group: Option<&'a str>,
     /// The subject alternative names of a server certificate: DNS names and IP addresses.
-    pub(crate) serves_at: &'a [String],
+    pub(crate) alt_names: &'a [String],
 }
 
 impl Authority {
@@ -32,14 +32,14 @@ impl Authority {
     }
 
     /// Writes the CA certificate into `folder`.
-    pub(crate) fn introduce(&self, folder: &Path) -> Result<()> {
+    pub(crate) fn write_ca_certificate(&self, folder: &Path) -> Result<()> {
         write(&folder.join(AUTHORITY), &self.0.pem())
     }
 
     /// Issues a certificate for `subject`, and writes `FILE.crt` and `FILE.key`.
     pub(crate) fn issue(&self, folder: &Path, file: &str, subject: Subject<'_>) -> Result<()> {
         let key = KeyPair::generate()?;
-        let mut params = CertificateParams::new(subject.serves_at)?;
+        let mut params = CertificateParams::new(subject.alt_names)?;
         params.distinguished_name = name(subject.user, subject.group);
         let certificate = params.signed_by(&key, &self.0)?;
         write(&folder.join(format!("{file}.crt")), &certificate.pem())?;
@@ -47,8 +47,14 @@ impl Authority {
     }
 
     /// Issues a client certificate, and writes a kubeconfig `FILE.conf` that uses it for the server at the URL `server`.
-    pub(crate) fn admit(&self, folder: &Path, file: &str, subject: Subject<'_>, server: &str) -> Result<()> {
-        self.introduce(folder)?;
+    pub(crate) fn issue_kubeconfig(
+        &self,
+        folder: &Path,
+        file: &str,
+        subject: Subject<'_>,
+        server: &str,
+    ) -> Result<()> {
+        self.write_ca_certificate(folder)?;
         self.issue(folder, file, subject)?;
         let user = json!({"client-certificate": format!("{file}.crt"), "client-key": format!("{file}.key")});
         write_client_config(&folder.join(format!("{file}.conf")), server, user)
@@ -93,10 +99,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_find_everything_beside_their_configuration() {
+    fn kubeconfig_refers_to_files_in_its_directory() {
         let folder = tempfile::tempdir().unwrap();
-        let subject = Subject { user: "admin", group: Some("system:masters"), serves_at: &[] };
-        Authority::new().unwrap().admit(folder.path(), "admin", subject, "https://192.0.2.1:6443").unwrap();
+        let subject = Subject { user: "admin", group: Some("system:masters"), alt_names: &[] };
+        Authority::new()
+            .unwrap()
+            .issue_kubeconfig(folder.path(), "admin", subject, "https://192.0.2.1:6443")
+            .unwrap();
         let text = fs::read_to_string(folder.path().join("admin.conf")).unwrap();
         let config: Value = serde_json::from_str(&text).unwrap();
         let files = [

@@ -4,7 +4,7 @@
 //! The proxy runs as a separate process (`tartan-kubernetes proxy`). It is controlled through a Unix socket, where each command
 //! and each response is one line of JSON.
 
-mod orders;
+mod control;
 pub mod serve;
 
 use std::io::{BufRead, BufReader, Write};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 /// The file name of the proxy's control socket, in the directory with its certificates.
 const SOCKET: &str = "proxy.sock";
 /// Maximum time to wait for the proxy's response to a command.
-const PATIENCE: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The faults that the proxy injects. By default there are none, and requests are forwarded unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ pub struct Seen {
 
 /// A command sent to the proxy's control socket.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Order {
+struct ControlCommand {
     /// The faults to inject from now on. None keeps the current faults.
     faults: Option<Faults>,
     /// Whether to close all open connections, which ends running requests and watches.
@@ -94,7 +94,7 @@ impl Proxy {
     /// # Errors
     /// Fails if the proxy does not respond.
     pub fn set(&self, faults: Faults) -> Result<Vec<Seen>> {
-        self.order(&Order { faults: Some(faults), hangs_up: true })
+        self.order(&ControlCommand { faults: Some(faults), hangs_up: true })
     }
 
     /// Closes all open connections, so that clients lose their watches. Returns the requests received since the previous
@@ -103,7 +103,7 @@ impl Proxy {
     /// # Errors
     /// Fails if the proxy does not respond.
     pub fn hang_up(&self) -> Result<Vec<Seen>> {
-        self.order(&Order { faults: None, hangs_up: true })
+        self.order(&ControlCommand { faults: None, hangs_up: true })
     }
 
     /// Returns the requests received since the previous command.
@@ -111,13 +111,13 @@ impl Proxy {
     /// # Errors
     /// Fails if the proxy does not respond.
     pub fn seen(&self) -> Result<Vec<Seen>> {
-        self.order(&Order::default())
+        self.order(&ControlCommand::default())
     }
 
-    fn order(&self, order: &Order) -> Result<Vec<Seen>> {
+    fn order(&self, order: &ControlCommand) -> Result<Vec<Seen>> {
         let mut stream =
             UnixStream::connect(&self.0).with_context(|| format!("no proxy at {}", self.0.display()))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
         writeln!(stream, "{}", serde_json::to_string(order)?)?;
         let mut answer = String::new();
         BufReader::new(stream).read_line(&mut answer)?;

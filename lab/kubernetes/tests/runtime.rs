@@ -27,7 +27,7 @@ use tartan_scenarios::{lock, wait_until};
 
 use common::ask;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of pods that are created concurrently.
 const PODS: usize = 30;
 const CONFIG: &str = "node_name = \"n1\"\ninterface = \"eth0\"\ncni_config_dir = \"/etc/cni/net.d\"\n";
@@ -54,7 +54,7 @@ impl Host {
         fs::write(host.node.file("/etc/tartan/tartand.toml").unwrap(), CONFIG).unwrap();
         host.tartan(&["install-cni"]);
         host.start_agent();
-        wait_until("the agent accepts the network", PATIENCE, || {
+        wait_until("the agent accepts the network", WAIT_TIMEOUT, || {
             feed(&mut host.command(&["apply", "--file", "-"]), NETWORK).is_ok()
         });
         host
@@ -103,7 +103,7 @@ fn pod(number: usize) -> NewPod {
 
 /// Creates a pod with a host port and a bandwidth limit, as a kubelet would request them. Checks that both take effect and that
 /// the pod survives a restart of the runtime.
-fn make_a_pod_with_wishes(host: &Host) {
+fn check_host_port_and_bandwidth_limit(host: &Host) {
     let limit = ("kubernetes.io/ingress-bandwidth".to_owned(), "10M".to_owned());
     let wishes = NewPod { ports: vec![(8080, 80)], annotations: BTreeMap::from([limit]), ..pod(PODS + 1) };
     let id = host.node.cri().unwrap().run(&wishes).unwrap();
@@ -139,17 +139,17 @@ fn the_newest_runtime_makes_and_removes_pods() {
     }
     let _lock = lock();
     let host = Host::up(&cache);
-    wait_until("the network is ready", PATIENCE, || host.network().is_none());
+    wait_until("the network is ready", WAIT_TIMEOUT, || host.network().is_none());
 
     // The runtime must keep reporting the network as ready while the agent is down. Otherwise a kubelet would evict all pods.
     host.node.signal("tartand", Signal::SIGTERM).unwrap();
     let answers = || run(&mut host.command(&["status"])).is_ok();
-    wait_until("the agent has ended", PATIENCE, || {
+    wait_until("the agent has ended", WAIT_TIMEOUT, || {
         host.node.shell("flock --nonblock /var/lib/tartan/tartand.lock true").is_ok()
     });
     assert_eq!(host.network(), None);
     host.start_agent();
-    wait_until("the agent is back", PATIENCE, answers);
+    wait_until("the agent is back", WAIT_TIMEOUT, answers);
 
     let make = |number| {
         let runtime = host.node.cri().unwrap();
@@ -177,12 +177,12 @@ fn the_newest_runtime_makes_and_removes_pods() {
     let late = runtime.run_within(&pod(PODS), Duration::from_secs(3));
     host.node.signal("tartand", Signal::SIGCONT).unwrap();
     assert!(late.is_err(), "{late:?}");
-    wait_until("the timed-out pod is cleaned up", PATIENCE, || {
+    wait_until("the timed-out pod is cleaned up", WAIT_TIMEOUT, || {
         host.interfaces() == 0 && runtime.list().unwrap().iter().all(|pod| !pod.is_ready)
     });
     let id = runtime.run(&NewPod { attempt: 1, ..pod(PODS) }).unwrap();
     assert_eq!(host.interfaces(), 1);
     runtime.stop(&id).unwrap();
     assert_eq!(host.interfaces(), 0);
-    make_a_pod_with_wishes(&host);
+    check_host_port_and_bandwidth_limit(&host);
 }

@@ -15,7 +15,7 @@ use std::fs;
 use tartan_kubernetes::{Node, run};
 use tartan_scenarios::wait_until;
 
-use common::{PATIENCE, Shared, ask};
+use common::{Shared, WAIT_TIMEOUT, ask};
 
 /// A shell script that lists everything Tartan may have created on a node: links, nftables tables, routes, routing rules and
 /// files.
@@ -48,7 +48,7 @@ fn create_a_deleted_network_again(cluster: &Shared) {
     let (_, command) = message.split_once("kubectl ").unwrap();
     cluster.ok(&command.split(' ').collect::<Vec<_>>());
     assert_eq!(cluster.network(), before);
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn pods_outlive_the_manifest_and_nodes_are_clean_after_an_uninstall() {
         delete_manifest(&cluster);
         assert!(ask(&one.netns, two.addresses[0], 80).is_some(), "pods stay connected without agents");
         cluster.install(&FLAGS).unwrap_or_else(|error| panic!("{error:#}"));
-        wait_until("existing pods are connected", PATIENCE, || {
+        wait_until("existing pods are connected", WAIT_TIMEOUT, || {
             ask(&one.netns, two.addresses[0], 80).is_some()
         });
         assert!(nodes.iter().all(|node| !remains(node).is_empty()));
@@ -75,7 +75,7 @@ fn pods_outlive_the_manifest_and_nodes_are_clean_after_an_uninstall() {
     ];
     let at_once = ["delete", "pods", "--force", "--grace-period=0", "--wait=false"];
     cluster.ok(&[&at_once[..], &others].concat());
-    wait_until("the pods of all tests are gone", PATIENCE, || {
+    wait_until("the pods of all tests are gone", WAIT_TIMEOUT, || {
         cluster.ok(&[&["get", "pods"][..], &others].concat()).is_empty()
     });
     cluster.ok(&["tartan", "uninstall", "--yes"]);

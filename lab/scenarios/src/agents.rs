@@ -12,7 +12,7 @@ use tartan_netlab::{agent, machine};
 use crate::{Lab, Run, holds_within};
 
 /// Maximum time for an agent to answer or become healthy.
-const PATIENCE: Duration = Duration::from_secs(30);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Lab {
     /// Sends a signal to a node's agent, and waits until the agent has exited.
@@ -54,7 +54,7 @@ impl Lab {
     pub fn start_agent_by(&self, program: &Path, node: &str) {
         let (lab, node) = self.names(node);
         agent::start_by(&lab, &node, program).expect("the agent should start");
-        agent::wait_for_answer(&lab, &node, PATIENCE, &|| Ok(())).expect("the agent should answer");
+        agent::wait_for_answer(&lab, &node, AGENT_TIMEOUT, &|| Ok(())).expect("the agent should answer");
     }
 
     /// Starts a node's agent and waits until it is healthy.
@@ -80,7 +80,7 @@ impl Lab {
     #[track_caller]
     pub fn wait_until_healthy(&self, nodes: &[&str]) {
         for node in nodes {
-            let is_healthy = holds_within(PATIENCE, || self.verb(node, &["status"]).code == 0);
+            let is_healthy = holds_within(AGENT_TIMEOUT, || self.verb(node, &["status"]).code == 0);
             assert!(is_healthy, "{node} is not healthy: {}", self.verb(node, &["status"]).stdout);
         }
     }
@@ -90,7 +90,7 @@ impl Lab {
     pub fn join(&self, node: &str, pod: &str, pods: usize) {
         self.lab(&["node", "add", node]).ok();
         self.lab(&["pod", "add", pod, "--node", node]).ok();
-        assert!(self.full_within(PATIENCE).is_some(), "{pod} on {node} is not reached");
+        assert!(self.full_within(AGENT_TIMEOUT).is_some(), "{pod} on {node} is not reached");
         self.assert_full(pods, &[]);
     }
 

@@ -62,13 +62,13 @@ pub fn kept_endpoints(lab: &Lab) -> Vec<String> {
 /// Waits until `n1`, which had no pods in the snapshot `before`, matches that snapshot and has no recorded endpoints.
 #[track_caller]
 pub fn assert_nothing_left(lab: &Lab, before: &str) {
-    assert_back(lab, before);
+    assert_state_restored(lab, before);
     assert_eq!(kept_endpoints(lab), Vec::<String>::new());
 }
 
 /// Waits until the state of `n1` matches the snapshot `before`. Panics on timeout.
 #[track_caller]
-pub fn assert_back(lab: &Lab, before: &str) {
+pub fn assert_state_restored(lab: &Lab, before: &str) {
     let is_back = holds_within(Duration::from_secs(5), || state(lab) == before);
     assert!(is_back, "left:\n{}\nbefore:\n{before}", state(lab));
 }

@@ -36,13 +36,13 @@ spec:
 ";
 
 /// A thread that sends UDP packets continuously, so that the first one leaves as soon as the pod has an address.
-struct Restless {
+struct EagerSender {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<u64>>,
 }
 
-impl Restless {
-    fn start(netns: PathBuf, to: Vec<IpAddr>) -> Restless {
+impl EagerSender {
+    fn start(netns: PathBuf, to: Vec<IpAddr>) -> EagerSender {
         let stop = Arc::new(AtomicBool::new(false));
         let flag = stop.clone();
         let sockets = inside(&netns, || {
@@ -60,7 +60,7 @@ impl Restless {
             }
             sent
         });
-        Restless { stop, thread: Some(thread) }
+        EagerSender { stop, thread: Some(thread) }
     }
 
     fn finish(mut self) -> u64 {
@@ -102,7 +102,7 @@ pub fn no_packet_escapes(attachment: &str, starts: usize) -> u64 {
         let container = Container::make(&lab, "n1", number);
         let kind = if number % 3 == 2 { "open" } else { "shut" };
         let labels = json!({"cni": {"labels": [{"key": "kind", "value": kind}]}});
-        let restless = (kind == "shut").then(|| Restless::start(container.netns(), all.clone()));
+        let restless = (kind == "shut").then(|| EagerSender::start(container.netns(), all.clone()));
         container.call_with("ADD", &[("args", labels)]).ok();
         if let Some(restless) = restless {
             thread::sleep(Duration::from_millis(5));

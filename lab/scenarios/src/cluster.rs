@@ -64,7 +64,7 @@ pub fn run<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>) ->
 
 /// Runs a command, and waits until it exits.
 pub fn run_command(command: &mut Command) -> Run {
-    let _going_on = interrupt::going_on();
+    let _cleanup_guard = interrupt::defer_cleanup();
     let output = command.stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
     output.into()
@@ -107,7 +107,7 @@ impl Lab {
     /// killed test.
     #[track_caller]
     pub fn named(programs: &Path, name: &str, args: &[&str]) -> Lab {
-        interrupt::take_along(name);
+        interrupt::take_down_on_signal(name);
         let lab = Lab { name: name.into(), programs: programs.into(), held: None, is_borrowed: false };
         lab.lab(&["down"]).ok();
         let fast_path = std::env::var(FAST_PATH).map(|value| format!("fastPath={value}"));

@@ -19,7 +19,7 @@ pub const CROWD_POOLS: &str =
 pub const PER_PEER: usize = 250;
 
 /// Number of store entries written in one batch.
-const AT_ONCE: usize = 500;
+const BATCH_SIZE: usize = 500;
 
 impl Lab {
     /// Writes the simulated peers with these numbers into the lab's SQLite store. Each peer has one address block per IP
@@ -40,7 +40,7 @@ impl Lab {
     #[track_caller]
     pub fn write_entries(&self, entries: &[(String, Option<Vec<u8>>)]) {
         let store = self.open_store();
-        for some in entries.chunks(AT_ONCE) {
+        for some in entries.chunks(BATCH_SIZE) {
             store.write_all(some).expect("to write");
         }
     }

@@ -9,9 +9,9 @@ use nix::sys::socket::{setsockopt, sockopt};
 use crate::{Lab, inside};
 
 /// How long to wait for datagrams. One that has not arrived by then counts as lost.
-const PATIENCE: Duration = Duration::from_millis(300);
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The receive buffer size in bytes.
-const BACKLOG: usize = 8 << 20;
+const RECEIVE_BUFFER: usize = 8 << 20;
 
 /// A node or pod that sends or receives datagrams, given by its network namespace and address.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ impl Place {
         }
         let mut buffer = vec![0; length];
         let mut arrived = 0;
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + RECEIVE_TIMEOUT;
         while arrived < count {
             // Receive before checking the deadline, so that queued datagrams count even if this thread was not scheduled in
             // time.
@@ -69,7 +69,7 @@ impl Place {
 
     fn socket(&self, port: u16) -> UdpSocket {
         let socket = inside(&self.netns, || UdpSocket::bind((self.address, port))).expect("a socket");
-        setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG).expect("a larger receive buffer");
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER).expect("a larger receive buffer");
         socket.set_read_timeout(Some(Duration::from_millis(20))).expect("a read timeout");
         socket
     }

@@ -14,9 +14,9 @@ use crate::inside;
 use crate::probe::PORT;
 
 /// The socket's read timeout, which sets how often the thread checks whether it must stop.
-const PATIENCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The receive buffer size in bytes. It holds datagrams while the thread is not scheduled.
-const BACKLOG: usize = 8 << 20;
+const RECEIVE_BUFFER: usize = 8 << 20;
 
 /// A UDP server that sends every datagram back to its sender. It stops on drop.
 pub struct Echo {
@@ -30,8 +30,8 @@ impl Echo {
     /// Starts the server on `address` in a network namespace.
     pub fn start(netns: &Path, address: IpAddr) -> Echo {
         let socket = inside(netns, || UdpSocket::bind((address, PORT))).expect("a socket");
-        setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG).expect("a larger receive buffer");
-        socket.set_read_timeout(Some(PATIENCE)).expect("a read timeout");
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER).expect("a larger receive buffer");
+        socket.set_read_timeout(Some(POLL_INTERVAL)).expect("a read timeout");
         let (stop, senders) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(BTreeSet::new())));
         let (ends, seen) = (stop.clone(), senders.clone());
         let thread = thread::spawn(move || answer(&socket, &ends, &seen));

@@ -23,7 +23,7 @@ impl Lab {
 
     /// Deletes an entry from the store.
     #[track_caller]
-    pub fn etcd_forget(&self, key: &str) {
+    pub fn etcd_delete(&self, key: &str) {
         self.etcdctl(&["del", &format!("{ENTRIES}{key}")]);
     }
 }

@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 
 /// The environment variable that makes [`promised`] assert its time limit. `cargo xtask soak` sets it, because it runs one test
 /// at a time.
-const ALONE: &str = "TARTAN_PROMISED_TIMES";
+const ASSERT_TIMES_VARIABLE: &str = "TARTAN_PROMISED_TIMES";
 
 /// Prints a table row with a measurement's name, its result, and its target.
 pub fn row(what: &str, figure: &str, aim: &str) {
@@ -20,7 +20,7 @@ pub fn row(what: &str, figure: &str, aim: &str) {
 #[track_caller]
 pub fn promised(what: &str, took: Duration, most: Duration) {
     row(what, &format!("{:.1} s", took.as_secs_f64()), &format!("{} s", most.as_secs_f64()));
-    let is_alone = std::env::var_os(ALONE).is_some();
+    let is_alone = std::env::var_os(ASSERT_TIMES_VARIABLE).is_some();
     assert!(!is_alone || took < most, "{what}: {took:?}, which is not under {most:?}");
 }
 

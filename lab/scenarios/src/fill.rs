@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use crate::{Chance, Lab, holds_within};
+use crate::{Lab, SeededRng, holds_within};
 
 /// The `pools` setting for a network with a single address block.
 pub const ONE_BLOCK: &str = "pools=[{cidr: 10.9.0.0/27, blockSize: 27}]";
@@ -69,7 +69,7 @@ impl Fill<'_> {
         let is_done = AtomicBool::new(false);
         thread::scope(|scope| {
             let killer = scope.spawn(|| {
-                let (mut chance, mut kills) = (Chance::new(seed), 0);
+                let (mut chance, mut kills) = (SeededRng::new(seed), 0);
                 while !is_done.load(Ordering::Relaxed) {
                     thread::sleep(Duration::from_millis(20 + chance.below(200)));
                     let (node, programs) = self.nodes[chance.below(self.nodes.len() as u64) as usize];

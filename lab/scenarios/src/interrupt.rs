@@ -19,21 +19,22 @@ const INTERRUPTED: i32 = 130;
 /// The names of the labs that this process has brought up, which may still be running.
 static LABS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 /// Read-locked by every operation that changes a lab. The cleanup after a signal takes the write lock.
-static GOING_ON: RwLock<()> = RwLock::new(());
+static LAB_OPERATIONS: RwLock<()> = RwLock::new(());
 static WATCHED: Once = Once::new();
 
 /// Returns a guard that delays the cleanup after a signal until the guard is dropped. Once the cleanup has started, this blocks
 /// forever.
-pub(crate) fn going_on() -> RwLockReadGuard<'static, ()> {
-    GOING_ON.read().expect("the lock should not be poisoned")
+pub(crate) fn defer_cleanup() -> RwLockReadGuard<'static, ()> {
+    LAB_OPERATIONS.read().expect("the lock should not be poisoned")
 }
 
 /// Registers a lab to be taken down when the process receives SIGINT, SIGTERM or SIGHUP.
-pub(crate) fn take_along(lab: &str) {
+pub(crate) fn take_down_on_signal(lab: &str) {
     WATCHED.call_once(|| {
         let (mut heard, told) = UnixStream::pair().expect("a pair of sockets");
         for signal in [SIGINT, SIGTERM, SIGHUP] {
-            pipe::register(signal, told.try_clone().expect("a descriptor")).expect("to register a signal handler");
+            pipe::register(signal, told.try_clone().expect("a descriptor"))
+                .expect("to register a signal handler");
         }
         thread::spawn(move || {
             if heard.read(&mut [0]).is_ok() {
@@ -46,7 +47,7 @@ pub(crate) fn take_along(lab: &str) {
 
 /// Waits for running lab operations and blocks new ones, takes down all labs, and exits.
 fn end() -> ! {
-    let _all = GOING_ON.write();
+    let _all = LAB_OPERATIONS.write();
     for lab in LABS.lock().iter().flat_map(|labs| labs.iter()) {
         let mut down = Command::new(programs().join("tartan"));
         // Use a separate process group, so that a second Ctrl-C does not interrupt the cleanup.

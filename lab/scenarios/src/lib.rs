@@ -22,7 +22,7 @@ pub mod figures;
 pub mod fill;
 mod flood;
 mod interrupt;
-mod left;
+mod leftovers;
 pub mod lookups;
 pub mod metrics;
 mod nat;
@@ -57,21 +57,22 @@ pub use crowd::{CROWD_POOLS, PER_PEER, entries_of_peer, pod_of_peer};
 pub use datagrams::Place;
 pub use echo::Echo;
 pub use flood::Flood;
-pub use left::left_of_pods;
+pub use leftovers::left_of_pods;
 pub use outside::outside_address;
 pub use plugin::{Container, run_plugin, start_plugin};
 pub use probe::{Outcome, Probe, Probes};
 pub use release::{
-    image_of_24696540, package_54023dff, programs_of_54023dff, programs_of_24696540, release_0_1_0,
+    image_of_24696540, package_54023dff, package_24696540, programs_of_54023dff, programs_of_24696540,
+    release_0_1_0,
 };
 pub use small::Small;
 pub use starts::{KernelBefore, Start};
-pub use story::{Chance, Story};
+pub use story::{FaultSequence, SeededRng};
 pub use tartan_testkit::{holds_within, wait_until, wait_until_traced};
-pub use traces::Traces;
+pub use traces::ResourceSnapshot;
 pub use visitor::{Host, IN_ANOTHER_ROOT, Seen};
 pub use wire::{Heard, SECRET, Wire};
-pub use witness::{State, Witness};
+pub use witness::{KernelObserver, State};
 
 /// The environment variable that `cargo xtask test` sets when it holds the lock on behalf of its tests, either shared among
 /// several labs or exclusively for one.

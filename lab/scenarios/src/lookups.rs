@@ -35,8 +35,8 @@ pub const RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
 pub const RESOLVER_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 2));
 /// Client timeouts: a long one for an answer or connection that is expected to succeed, and a short one for one that is
 /// expected to fail.
-pub const PATIENCE: Duration = Duration::from_secs(10);
-pub const GLANCE: Duration = Duration::from_millis(250);
+pub const ALLOWED_TIMEOUT: Duration = Duration::from_secs(10);
+pub const DENIED_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Lab {
     /// Runs the mock DNS server on the outside host, and routes all addresses in its answers to that host.
@@ -183,9 +183,9 @@ impl Stub {
 
     /// Opens a TCP connection in the current thread's network namespace.
     pub fn tcp(resolver: IpAddr) -> Stub {
-        let stream =
-            TcpStream::connect_timeout(&(resolver, 53).into(), PATIENCE).expect("the resolver accepts");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        let stream = TcpStream::connect_timeout(&(resolver, 53).into(), ALLOWED_TIMEOUT)
+            .expect("the resolver accepts");
+        stream.set_read_timeout(Some(ALLOWED_TIMEOUT)).expect("a timeout");
         Stub { transport: Transport::Tcp(stream), id: 0 }
     }
 

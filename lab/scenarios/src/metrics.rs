@@ -8,13 +8,13 @@ use std::time::Duration;
 
 const REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 /// Timeout for reading the agent's response.
-const PATIENCE: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends an HTTP GET request to an agent's Unix socket, and returns the status code and the body.
 #[track_caller]
 pub fn get(socket: &Path, path: &str, accept: &str) -> (u16, String) {
     let mut stream = UnixStream::connect(socket).expect("the socket");
-    stream.set_read_timeout(Some(PATIENCE)).expect("to set a timeout");
+    stream.set_read_timeout(Some(READ_TIMEOUT)).expect("to set a timeout");
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAccept: {accept}\r\n\r\n");
     stream.write_all(request.as_bytes()).expect("to send the request");
     let mut answer = String::new();

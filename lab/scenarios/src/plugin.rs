@@ -28,7 +28,7 @@ pub struct Container {
 impl Container {
     /// Creates the network namespace of a container on a lab node.
     pub fn make(lab: &Lab, node: &str, number: usize) -> Container {
-        let _going_on = interrupt::going_on();
+        let _cleanup_guard = interrupt::defer_cleanup();
         let name = format!("tartan-{}_test_c{number}", lab.name());
         netns::create(&name).expect("a namespace");
         let id = format!("c{number:04}-{}", Pid::this());
@@ -156,7 +156,7 @@ impl Drop for Container {
 
 /// Runs a CNI plugin with `conf` on its standard input, and returns its result and how long it took.
 pub fn run_plugin(command: &mut Command, conf: &Value) -> (Run, Duration) {
-    let _going_on = interrupt::going_on();
+    let _cleanup_guard = interrupt::defer_cleanup();
     let start = Instant::now();
     let output = start_plugin(command, conf).wait_with_output().expect("the plugin ends");
     (output.into(), start.elapsed())

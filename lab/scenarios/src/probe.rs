@@ -17,10 +17,10 @@ use crate::{Lab, inside};
 /// The UDP port on which the target replies.
 pub(crate) const PORT: u16 = 80;
 /// How long to wait for outstanding replies after the last packet.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The receive buffer size in bytes. It is large because the probe's thread may not be scheduled for seconds, which must not
 /// count as packet loss.
-const BACKLOG: usize = 8 << 20;
+const RECEIVE_BUFFER: usize = 8 << 20;
 
 /// A running stream of numbered UDP packets. It stops on drop.
 pub struct Probe {
@@ -52,7 +52,7 @@ impl Probe {
         let end = Arc::new(AtomicU64::new(u64::MAX));
         let any: IpAddr = if to.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
         let socket = inside(from, || UdpSocket::bind((any, 0))).expect("a socket");
-        setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG).expect("a larger receive buffer");
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER).expect("a larger receive buffer");
         socket.connect(SocketAddr::new(to, PORT)).expect("to connect");
         socket.set_nonblocking(true).expect("a nonblocking socket");
         let shared = end.clone();
@@ -158,13 +158,13 @@ fn stream(socket: &UdpSocket, interval: Duration, end: &AtomicU64) -> Outcome {
         sent += 1;
         let next = start + interval * u32::try_from(sent).expect("a short stream");
         while Instant::now() < next {
-            hear(socket, &mut waiting);
+            receive_replies(socket, &mut waiting);
             thread::sleep(next.saturating_duration_since(Instant::now()).min(Duration::from_micros(500)));
         }
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + REPLY_TIMEOUT;
     while !waiting.is_empty() && Instant::now() < deadline {
-        hear(socket, &mut waiting);
+        receive_replies(socket, &mut waiting);
         thread::sleep(Duration::from_millis(1));
     }
     let (lost, lost_at) = waiting.into_iter().unzip();
@@ -183,7 +183,7 @@ fn send(socket: &UdpSocket, number: u64) -> Option<Errno> {
     }
 }
 
-fn hear(socket: &UdpSocket, waiting: &mut BTreeMap<u64, Duration>) {
+fn receive_replies(socket: &UdpSocket, waiting: &mut BTreeMap<u64, Duration>) {
     let mut answer = [0; 512];
     while let Ok(length) = socket.recv(&mut answer) {
         let text = String::from_utf8_lossy(&answer[..length]);
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_packet_is_lost_and_says_why() {
+    fn refused_packet_counts_as_lost_and_records_the_error() {
         // The socket is not connected, so every send fails.
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         socket.set_nonblocking(true).unwrap();

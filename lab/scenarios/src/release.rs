@@ -23,6 +23,11 @@ pub fn image_of_24696540() -> Option<PathBuf> {
     cached("24696540", "image.tar").map(|folder| folder.join("image.tar"))
 }
 
+/// Returns the directory with the Debian package of commit 24696540. If it was not built, prints that the test is skipped.
+pub fn package_24696540() -> Option<PathBuf> {
+    cached("24696540-package", crate::package::PACKAGE)
+}
+
 /// Returns the directory with the Debian package of commit 54023dff. If it was not built, prints that the test is skipped.
 pub fn package_54023dff() -> Option<PathBuf> {
     cached("54023dff", crate::package::PACKAGE)

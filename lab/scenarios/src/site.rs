@@ -18,11 +18,11 @@ use crate::package::{PACKAGE, pack};
 use crate::{Lock, Run, holds_within, lock, programs};
 
 /// Maximum time for a program to start, or for the agent to notice a change.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for Docker to start. It is long because Docker waits for plugins that are down.
-const DOCKER: Duration = Duration::from_secs(120);
+const DOCKER_START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between checks while waiting for a condition.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The ClusterNetwork manifest, as a user would apply it.
 const NETWORK: &str = "\
@@ -198,7 +198,7 @@ impl Host {
     /// Repeats a script until it succeeds. Panics if the default timeout expires.
     #[track_caller]
     pub fn wait_for(&self, script: &str) {
-        self.wait_within(PATIENCE, script);
+        self.wait_within(WAIT_TIMEOUT, script);
     }
 
     /// Repeats a script until it succeeds. Panics if the given timeout expires.
@@ -211,7 +211,7 @@ impl Host {
                 return;
             }
             assert!(begin.elapsed() < patience, "{}: {script}: {run:?}\n{}", self.name, self.logs());
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
     }
 
@@ -240,7 +240,7 @@ impl Host {
             Engine::Docker => self.run(&format!("cd /root; nohup dockerd {options} >>docker.log 2>&1 &")),
             Engine::Podman => self.run(PODMAN),
         };
-        self.wait_within(DOCKER, &format!("{} version", self.engine));
+        self.wait_within(DOCKER_START_TIMEOUT, &format!("{} version", self.engine));
     }
 
     /// Starts the engine, waits for the network `tartan`, and imports the image `bb`.
@@ -294,8 +294,8 @@ impl Host {
             if let Some(row) = all.iter().find(|row| row["pod"] == *pod && row["ready"] == true) {
                 return addresses(row);
             }
-            assert!(begin.elapsed() < PATIENCE, "no {name} on {}: {rows}\n{}", self.name, self.logs());
-            sleep(LOOK);
+            assert!(begin.elapsed() < WAIT_TIMEOUT, "no {name} on {}: {rows}\n{}", self.name, self.logs());
+            sleep(POLL_INTERVAL);
         }
     }
 
@@ -329,7 +329,7 @@ impl Host {
     /// the host if `from` is `None`.
     #[track_caller]
     pub fn assert_reaches(&self, from: Option<&str>, server: SocketAddr, name: &str) {
-        let is_reached = holds_within(PATIENCE, || self.page(from, server).as_deref() == Some(name));
+        let is_reached = holds_within(WAIT_TIMEOUT, || self.page(from, server).as_deref() == Some(name));
         assert!(is_reached, "{from:?} on {} does not reach {name} at {server}\n{}", self.name, self.logs());
     }
 
@@ -337,7 +337,7 @@ impl Host {
     #[track_caller]
     pub fn assert_finds(&self, from: &str, name: &str, addresses: &[IpAddr]) {
         let mut told = String::new();
-        let is_found = holds_within(PATIENCE, || {
+        let is_found = holds_within(WAIT_TIMEOUT, || {
             told = self.attempt(&format!("{} exec {from} timeout 5 nslookup {name}", self.engine)).stdout;
             addresses.iter().all(|address| told.lines().any(|line| line.ends_with(&format!(" {address}"))))
         });

@@ -52,8 +52,7 @@ impl Small {
     /// Remounts the file system read-only if `yes` is true, and read-write otherwise.
     pub fn read_only(&self, yes: bool) {
         let flags = MsFlags::MS_REMOUNT | if yes { MsFlags::MS_RDONLY } else { MsFlags::empty() };
-        mount(None::<&str>, &self.0, None::<&str>, flags, None::<&str>)
-            .expect("no file is open for writing");
+        mount(None::<&str>, &self.0, None::<&str>, flags, None::<&str>).expect("no file is open for writing");
     }
 }
 

@@ -8,9 +8,9 @@ use nix::sys::signal::Signal;
 use crate::{Lab, figures};
 
 /// Maximum time for an agent to become idle after it starts.
-const PATIENCE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval over which CPU time is sampled to decide whether the agent is idle.
-const LOOK: Duration = Duration::from_millis(300);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The state of a node's kernel before its agent starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Lab {
         self.start_agent(node);
         wait();
         let time = begin.elapsed();
-        self.wait_until_at_rest(node);
+        self.wait_until_agent_is_idle(node);
         let pid = self.agent(node);
         Start { time, cpu: figures::cpu(pid), resident_kib: figures::resident_kib(pid) }
     }
@@ -73,13 +73,13 @@ impl Lab {
     /// Waits until a node's agent is idle, which means that it uses less than 10 % of a core. An idle agent still probes its
     /// peers and logs those that do not answer, as simulated peers never do. That uses up to 5 % of a core on some machines.
     #[track_caller]
-    pub fn wait_until_at_rest(&self, node: &str) {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn wait_until_agent_is_idle(&self, node: &str) {
+        let deadline = Instant::now() + IDLE_TIMEOUT;
         let mut before = figures::cpu(self.agent(node));
         loop {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(SAMPLE_INTERVAL);
             let now = figures::cpu(self.agent(node));
-            if now - before < LOOK / 10 {
+            if now - before < SAMPLE_INTERVAL / 10 {
                 return;
             }
             assert!(Instant::now() < deadline, "the agent did not become idle");

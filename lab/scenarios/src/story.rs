@@ -11,7 +11,7 @@ use tartan_netlab::names::LabNode;
 use crate::Lab;
 
 /// Minimum and maximum number of steps in a sequence. More are added if no fault would be active at the end.
-const ACTS: (u64, u64) = (8, 14);
+const STEP_COUNT_RANGE: (u64, u64) = (8, 14);
 /// Maximum pause before a step, in milliseconds. One step in ten uses `LONG_PAUSE` instead, which is long enough for neighbor
 /// resolution to fail (three attempts, one second apart).
 const PAUSE: u64 = 400;
@@ -21,46 +21,46 @@ const VXLAN: u16 = 8472;
 
 /// A sequence of steps that add and remove faults in a lab. At least one fault is still active at the end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Story {
+pub struct FaultSequence {
     seed: u64,
-    acts: Vec<(Duration, Act)>,
+    acts: Vec<(Duration, FaultStep)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Act {
+enum FaultStep {
     Add(Fault),
     Heal(Fault),
 }
 
-impl Story {
+impl FaultSequence {
     /// Generates the sequence for a seed, on nodes `n1` to `n{nodes}`. `nodes` must be at least 2.
-    pub fn new(seed: u64, nodes: u32) -> Story {
-        let mut chance = Chance::new(seed);
+    pub fn new(seed: u64, nodes: u32) -> FaultSequence {
+        let mut chance = SeededRng::new(seed);
         let mut standing: Vec<Fault> = Vec::new();
         let mut acts = Vec::new();
-        let length = ACTS.0 + chance.below(ACTS.1 - ACTS.0 + 1);
+        let length = STEP_COUNT_RANGE.0 + chance.below(STEP_COUNT_RANGE.1 - STEP_COUNT_RANGE.0 + 1);
         while (acts.len() as u64) < length || standing.is_empty() {
             let longest = if chance.below(10) == 0 { LONG_PAUSE } else { PAUSE };
             let pause = Duration::from_millis(chance.below(longest + 1));
             let act = if !standing.is_empty() && chance.below(3) == 0 {
                 let which = chance.below(standing.len() as u64) as usize;
-                Act::Heal(standing.remove(which))
+                FaultStep::Heal(standing.remove(which))
             } else {
                 let fault = any_fault(&mut chance, nodes);
                 if standing.iter().any(|other| other.clashes(&fault)) {
                     continue;
                 }
                 standing.push(fault.clone());
-                Act::Add(fault)
+                FaultStep::Add(fault)
             };
             acts.push((pause, act));
         }
-        Story { seed, acts }
+        FaultSequence { seed, acts }
     }
 
     /// Returns the number of faults that the sequence adds.
     pub fn faults(&self) -> usize {
-        self.acts.iter().filter(|(_, act)| matches!(act, Act::Add(_))).count()
+        self.acts.iter().filter(|(_, act)| matches!(act, FaultStep::Add(_))).count()
     }
 
     /// Runs the sequence on a lab while its pods continuously send traffic to each other. Faults that are active at the end are
@@ -86,7 +86,7 @@ impl Story {
     }
 }
 
-fn any_fault(chance: &mut Chance, nodes: u32) -> Fault {
+fn any_fault(chance: &mut SeededRng, nodes: u32) -> Fault {
     let from = chance.below(nodes.into());
     let to = (from + 1 + chance.below(u64::from(nodes) - 1)) % u64::from(nodes);
     let node = |number: u64| LabNode::numbered(number as u32 + 1);
@@ -105,7 +105,7 @@ fn any_fault(chance: &mut Chance, nodes: u32) -> Fault {
 }
 
 /// Formats the sequence as shell commands that reproduce it.
-impl fmt::Display for Story {
+impl fmt::Display for FaultSequence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "the fault sequence of seed {}:", self.seed)?;
         for (pause, act) in &self.acts {
@@ -115,22 +115,22 @@ impl fmt::Display for Story {
     }
 }
 
-impl fmt::Display for Act {
+impl fmt::Display for FaultStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Act::Add(fault) => write!(f, "fault add {fault}"),
-            Act::Heal(fault) => write!(f, "fault rm {fault}"),
+            FaultStep::Add(fault) => write!(f, "fault add {fault}"),
+            FaultStep::Heal(fault) => write!(f, "fault rm {fault}"),
         }
     }
 }
 
 /// A seeded pseudorandom number generator (SplitMix64, https://prng.di.unimi.it/splitmix64.c).
 #[derive(Debug, Clone)]
-pub struct Chance(u64);
+pub struct SeededRng(u64);
 
-impl Chance {
-    pub fn new(seed: u64) -> Chance {
-        Chance(seed)
+impl SeededRng {
+    pub fn new(seed: u64) -> SeededRng {
+        SeededRng(seed)
     }
 
     /// Returns a pseudorandom number less than `limit`, which must not be 0.
@@ -150,23 +150,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_tells_the_same_story_and_another_seed_another() {
-        assert_eq!(Story::new(7, 5), Story::new(7, 5));
-        assert_ne!(Story::new(7, 5).acts, Story::new(8, 5).acts);
+    fn fault_sequence_is_determined_by_the_seed() {
+        assert_eq!(FaultSequence::new(7, 5), FaultSequence::new(7, 5));
+        assert_ne!(FaultSequence::new(7, 5).acts, FaultSequence::new(8, 5).acts);
     }
 
     #[test]
-    fn a_hundred_stories_have_every_kind_and_heal_only_what_stands() {
+    fn sequences_cover_all_fault_kinds_and_remove_only_active_faults() {
         let mut kinds = BTreeSet::new();
         for seed in 0..100 {
             let mut standing: Vec<Fault> = Vec::new();
-            for (_, act) in Story::new(seed, 5).acts {
+            for (_, act) in FaultSequence::new(seed, 5).acts {
                 match act {
-                    Act::Add(fault) => {
+                    FaultStep::Add(fault) => {
                         kinds.insert(fault.to_string().split(' ').next().unwrap_or_default().to_owned());
                         standing.push(fault);
                     }
-                    Act::Heal(fault) => {
+                    FaultStep::Heal(fault) => {
                         let before = standing.len();
                         standing.retain(|other| *other != fault);
                         assert_eq!(standing.len(), before - 1);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::inside;
 
 /// Interval between sends.
-const BEAT: Duration = Duration::from_millis(1);
+const SEND_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The traffic pattern of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Stream {
         let threads = match kind {
             Kind::OneWay => {
                 let server = inside(to, || UdpSocket::bind(at)).expect("a socket");
-                server.set_read_timeout(Some(BEAT)).expect("to set the timeout");
+                server.set_read_timeout(Some(SEND_INTERVAL)).expect("to set the timeout");
                 let any: IpAddr = if target.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
                 let client = inside(from, || UdpSocket::bind((any, 0))).expect("a socket");
                 let (sends, receives) = (ends.clone(), ends);
@@ -61,7 +61,7 @@ impl Stream {
                         while !sends.load(Ordering::Relaxed) {
                             // Ignore send errors: a rejected datagram simply does not arrive.
                             let _ = client.send_to(b"x", target);
-                            thread::sleep(BEAT);
+                            thread::sleep(SEND_INTERVAL);
                         }
                     }),
                     thread::spawn(move || {
@@ -80,7 +80,7 @@ impl Stream {
                 let (server, _) = listener.accept().expect("a connection");
                 for end in [&client, &server] {
                     end.set_nodelay(true).expect("to set the option");
-                    end.set_read_timeout(Some(BEAT)).expect("to set the timeout");
+                    end.set_read_timeout(Some(SEND_INTERVAL)).expect("to set the timeout");
                     end.set_nonblocking(true).expect("to set the option");
                 }
                 let (writer, reader) = if kind == Kind::Push { (server, client) } else { (client, server) };
@@ -136,6 +136,6 @@ fn relay(
         if answered || read && !answers {
             *last.lock().expect("the lock") = Some(Instant::now());
         }
-        thread::sleep(BEAT);
+        thread::sleep(SEND_INTERVAL);
     }
 }

@@ -10,11 +10,11 @@ use crate::run_command;
 
 /// All resources on the machine that a lab could have created, as pairs of kind and name.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Traces(BTreeSet<(&'static str, String)>);
+pub struct ResourceSnapshot(BTreeSet<(&'static str, String)>);
 
-impl Traces {
+impl ResourceSnapshot {
     /// Takes a snapshot of the current resources.
-    pub fn now() -> Traces {
+    pub fn now() -> ResourceSnapshot {
         let namespaces =
             netns::list().unwrap_or_default().into_iter().filter(|name| name.starts_with("tartan-"));
         let tables = run_command(std::process::Command::new("nft").args(["list", "tables"])).stdout;
@@ -24,13 +24,13 @@ impl Traces {
         all.extend(processes().map(|process| ("process", process)));
         all.extend(files(Path::new("/run/tartan-lab")).into_iter().map(|file| ("file", file)));
         all.extend(tables.lines().map(|table| ("table", table.to_string())));
-        Traces(all)
+        ResourceSnapshot(all)
     }
 
     /// Asserts that no resource was added or removed since this snapshot.
     #[track_caller]
     pub fn assert_unchanged(&self) {
-        let now = Traces::now();
+        let now = ResourceSnapshot::now();
         let more: Vec<_> = now.0.difference(&self.0).collect();
         let less: Vec<_> = self.0.difference(&now.0).collect();
         assert!(more.is_empty() && less.is_empty(), "left behind: {more:#?}\nmissing: {less:#?}");

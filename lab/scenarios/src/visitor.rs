@@ -43,7 +43,7 @@ pub struct Seen {
 
 /// Commands that print the kernel state for a snapshot. Their output is stable: it has names and addresses, but no counters or
 /// ages.
-const SHOWN: [&str; 14] = [
+const SNAPSHOT_COMMANDS: [&str; 14] = [
     "ip -o link",
     "ip -4 -o address",
     "ip -6 -o address",
@@ -136,7 +136,11 @@ impl<'a> Host<'a> {
             .filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?)))
             .collect()
         });
-        Seen { shown: SHOWN.into_iter().map(show).collect(), settings, files: files(self.folder.path()) }
+        Seen {
+            shown: SNAPSHOT_COMMANDS.into_iter().map(show).collect(),
+            settings,
+            files: files(self.folder.path()),
+        }
     }
 
     /// Installs the CNI configuration and a placeholder for the plugin, starts the agent, and waits until it is healthy.

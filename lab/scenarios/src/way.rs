@@ -19,7 +19,7 @@ const TIME: Duration = Duration::from_millis(200);
 /// Duration of a CPU time measurement. It is longer because the kernel accounts CPU time in steps of 10 ms.
 const CPU_TIME: Duration = Duration::from_millis(500);
 /// How long the receiver waits for another datagram before it stops.
-const LAST: Duration = Duration::from_millis(100);
+const RECEIVE_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Size of each write and each read, in bytes.
 const CHUNK: usize = 128 << 10;
 /// Payload size of a small datagram, in bytes.
@@ -168,7 +168,7 @@ impl Way {
             let (mut received, mut last) = (0, start);
             let mut buffer = [0; SMALL];
             loop {
-                let late = last.elapsed() > LAST;
+                let late = last.elapsed() > RECEIVE_IDLE_TIMEOUT;
                 if receiver.recv(&mut buffer).is_ok() {
                     received += 1;
                     last = Instant::now();

@@ -14,14 +14,14 @@ use crate::{Lab, inside};
 /// The payload that pods send. With encryption, it must never appear on the wire.
 pub const SECRET: &[u8] = b"nobody on the wire may read this";
 /// Minimum interval at which each pod sends the secret.
-const BEAT: Duration = Duration::from_millis(2);
+const MIN_SEND_INTERVAL: Duration = Duration::from_millis(2);
 /// Minimum average time per message, over all pods. Every pod sends to every pod, so without this limit five nodes would
 /// saturate two cores.
-const SHARE: Duration = Duration::from_micros(400);
-/// Every `LONG`th message repeats the secret `REPEATED` times, because large packets may take a different path from small ones.
-const LONG: usize = 10;
+const MIN_TIME_PER_MESSAGE: Duration = Duration::from_micros(400);
+/// Every `LONG_MESSAGE_PERIOD`th message repeats the secret `REPEATED` times, because large packets may take a different path from small ones.
+const LONG_MESSAGE_PERIOD: usize = 10;
 const REPEATED: usize = 40;
-const TURN: Duration = Duration::from_millis(20);
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Makes the first pod of each node send a secret to the others, and captures the frames on each node's link.
 pub struct Wire {
@@ -53,7 +53,8 @@ impl Wire {
         });
         let listeners = listeners.collect();
         let addresses: Vec<_> = (1..=nodes).map(|pod| lab.addresses(&format!("default/p{pod}"))).collect();
-        let beat = BEAT.max(SHARE * u32::try_from(nodes * nodes).expect("few nodes"));
+        let beat =
+            MIN_SEND_INTERVAL.max(MIN_TIME_PER_MESSAGE * u32::try_from(nodes * nodes).expect("few nodes"));
         let talkers = (1..=nodes).map(|pod| {
             let netns = lab.netns(&format!("default_p{pod}"));
             let open = |own: &IpAddr| {
@@ -68,10 +69,11 @@ impl Wire {
                     if stop.load(Ordering::Relaxed) {
                         break;
                     }
-                    let message = if turn.is_multiple_of(LONG) { long.as_slice() } else { SECRET };
+                    let message =
+                        if turn.is_multiple_of(LONG_MESSAGE_PERIOD) { long.as_slice() } else { SECRET };
                     // Alternate between the address families so that each also gets long messages. Sending fails while there is
                     // no route; ignore that.
-                    let family = turn / LONG % sockets.len();
+                    let family = turn / LONG_MESSAGE_PERIOD % sockets.len();
                     to.iter().for_each(|pod| drop(sockets[family].send_to(message, (pod[family], 81))));
                     thread::sleep(beat);
                 }
@@ -96,7 +98,7 @@ impl Wire {
 fn listen(socket: &PacketSocket, stop: &AtomicBool) -> Heard {
     let mut heard = Heard::default();
     while !stop.load(Ordering::Relaxed) {
-        if let Some(frame) = socket.receive(TURN).expect("the link is there") {
+        if let Some(frame) = socket.receive(RECEIVE_TIMEOUT).expect("the link is there") {
             heard.frames += 1;
             heard.secrets += usize::from(frame.windows(SECRET.len()).any(|part| part == SECRET));
         }

@@ -11,7 +11,7 @@ use tartan_kernel::{Kernel, Marks, netns};
 use crate::Lab;
 
 /// Maximum wait for a kernel event. Sysctls must be polled, because their changes cause no event.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The kernel state of a node, including links that are not Tartan's, and of one pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,22 +23,22 @@ pub struct State {
 }
 
 /// Reads the kernel state of a node and of one of its pods, through its own sockets, independently of the agent.
-pub struct Witness {
+pub struct KernelObserver {
     node: Kernel,
     pod: Kernel,
     settings: Vec<SysctlKey>,
 }
 
-impl Witness {
+impl KernelObserver {
     /// Creates an observer. `node` and `pod` are names as [`Lab::netns`] takes them.
-    pub fn new(lab: &Lab, node: &str, pod: &str) -> Witness {
+    pub fn new(lab: &Lab, node: &str, pod: &str) -> KernelObserver {
         let open = |place: &str, marks| {
             let netns = netns::open(&lab.netns(place)).expect("the namespace");
             Kernel::open_in(netns.as_fd(), marks).expect("its kernel")
         };
         let inside = Marks::Pod("eth0".parse().expect("a name"));
         let mut witness =
-            Witness { node: open(node, Marks::Node), pod: open(pod, inside), settings: Vec::new() };
+            KernelObserver { node: open(node, Marks::Node), pod: open(pod, inside), settings: Vec::new() };
         witness.settings = settings(&witness.state().node);
         witness
     }
@@ -67,7 +67,8 @@ impl Witness {
             let fds = self.node.event_fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN));
             let mut fds: Vec<PollFd<'_>> = fds.collect();
             // Ignore errors: an interrupted wait only causes one extra check.
-            let _ = poll(&mut fds, PollTimeout::try_from(LOOK.as_millis()).unwrap_or(PollTimeout::MAX));
+            let _ =
+                poll(&mut fds, PollTimeout::try_from(POLL_INTERVAL.as_millis()).unwrap_or(PollTimeout::MAX));
         }
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tartan_scenarios::{Lab, Place, Probe, Probes, inside, policies, wait_until};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn calico(name: &str) -> Lab {
     Lab::up(name, &["--preset", "calico", "--nodes", "3", "--pods", "2", "--family", "dual"])
@@ -40,7 +40,9 @@ fn wait_for_bfd(lab: &Lab) {
         let ups = |peers: Value| peers.as_array().unwrap().iter().filter(|peer| peer["bfd"] == "Up").count();
         run.code == 0 && ups(run.json()) == 2
     };
-    wait_until("BFD is up between all nodes", SOON, || ["n1", "n2", "n3"].iter().all(|node| is_up(node)));
+    wait_until("BFD is up between all nodes", WAIT_TIMEOUT, || {
+        ["n1", "n2", "n3"].iter().all(|node| is_up(node))
+    });
 }
 
 #[test]
@@ -50,12 +52,12 @@ fn pods_are_reached_by_plain_routes() {
     for node in ["n1", "n2", "n3"] {
         assert_eq!(lab.on_node(node, &["ip", "-o", "link", "show", "type", "vxlan"]), "");
         // Wait, because pods can be reachable before the first BGP session is up.
-        wait_until(&format!("{node} has both BGP sessions"), SOON, || established(&lab, node) == 2);
+        wait_until(&format!("{node} has both BGP sessions"), WAIT_TIMEOUT, || established(&lab, node) == 2);
         let routes = learned(&lab, node);
         assert!(routes.len() == 4 && routes.iter().all(|route| route.contains("dev eth0")), "{routes:?}");
     }
     let is_done = || lab.ask("n1", &["plan"])["steps"] == serde_json::json!([]);
-    wait_until("nothing is left to change", SOON, is_done);
+    wait_until("nothing is left to change", WAIT_TIMEOUT, is_done);
     // Packets of the full underlay MTU must pass end to end.
     for address in lab.addresses("default/p2") {
         let payload = if address.is_ipv4() { "1472" } else { "1452" };
@@ -63,14 +65,14 @@ fn pods_are_reached_by_plain_routes() {
     }
 
     // Run the remaining checks sequentially, reusing this lab.
-    nodes_call_pods_from_their_own_addresses(&lab);
+    nodes_reach_pods_from_their_own_addresses(&lab);
     a_node_with_another_mac_address_is_reached_at_once(&lab);
     pods_cannot_reach_the_speakers(&lab);
-    objects_of_calico_say_who_speaks_with_whom(&lab);
+    calico_objects_control_bgp_peering(&lab);
     an_overlay_on_the_same_nodes_stays_apart(&lab);
 }
 
-fn nodes_call_pods_from_their_own_addresses(lab: &Lab) {
+fn nodes_reach_pods_from_their_own_addresses(lab: &Lab) {
     let nodes = lab.ask("n1", &["nodes"]);
     let own = nodes.as_array().unwrap().iter().find(|row| row["this"] == true).unwrap();
     let from: Vec<String> = serde_json::from_value(own["calls_pods_from"].clone()).unwrap();
@@ -107,14 +109,16 @@ fn pods_cannot_reach_the_speakers(lab: &Lab) {
     };
     for address in ["172.30.0.1", "172.30.0.2", "fd00:30::1", "fd00:30::2"] {
         let address: IpAddr = address.parse().unwrap();
-        wait_until("nodes reach BGP's port", SOON, || connects(lab, "n3", address));
+        wait_until("nodes reach BGP's port", WAIT_TIMEOUT, || connects(lab, "n3", address));
         assert!(!connects(lab, "default_p1", address), "{address}");
         // BFD answers only its peers, so a missing reply proves nothing. Check the guard's drop counter instead.
         let before = refused();
         let any: IpAddr = if address.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
         let send = || UdpSocket::bind((any, 0))?.send_to(b"x", (address, 3784));
         inside(&lab.netns("default_p1"), send).unwrap();
-        wait_until(&format!("a packet to BFD's port of {address} is refused"), SOON, || refused() > before);
+        wait_until(&format!("a packet to BFD's port of {address} is refused"), WAIT_TIMEOUT, || {
+            refused() > before
+        });
     }
 }
 
@@ -136,21 +140,21 @@ metadata: {name: reflectors}
 spec: {nodeSelector: '!has(reflector)', peerSelector: has(reflector)}
 ";
 
-fn objects_of_calico_say_who_speaks_with_whom(lab: &Lab) {
+fn calico_objects_control_bgp_peering(lab: &Lab) {
     let sessions = || ["n1", "n2", "n3"].map(|node| established(lab, node));
-    wait_until("all nodes peer with each other", SOON, || sessions() == [2, 2, 2]);
+    wait_until("all nodes peer with each other", WAIT_TIMEOUT, || sessions() == [2, 2, 2]);
     policies::apply(lab, REFLECTOR);
-    wait_until("no BGP session is established", SOON, || sessions() == [0, 0, 0]);
+    wait_until("no BGP session is established", WAIT_TIMEOUT, || sessions() == [0, 0, 0]);
     lab.verb("n2", &["node", "label", "n1", "reflector=yes"]).ok();
-    wait_until("n3 knows the label", SOON, || {
+    wait_until("n3 knows the label", WAIT_TIMEOUT, || {
         let nodes = lab.ask("n3", &["nodes"]);
         nodes.as_array().unwrap().iter().any(|row| row["labels"]["reflector"] == "yes")
     });
-    wait_until("n2 and n3 peer with n1", SOON, || sessions() == [2, 1, 1]);
-    assert!(lab.full_within(SOON).is_some(), "n2 and n3 do not learn each other's routes");
+    wait_until("n2 and n3 peer with n1", WAIT_TIMEOUT, || sessions() == [2, 1, 1]);
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "n2 and n3 do not learn each other's routes");
     lab.verb("n1", &["delete", "BGPConfiguration", "default"]).ok();
     // Without the BGPConfiguration, all nodes except the reflector form a full mesh again.
-    wait_until("n2 and n3 peer with each other", SOON, || sessions() == [2, 2, 2]);
+    wait_until("n2 and n3 peer with each other", WAIT_TIMEOUT, || sessions() == [2, 2, 2]);
 }
 
 /// Returns a `Place` for each of a pod's addresses.
@@ -173,11 +177,11 @@ fn an_overlay_on_the_same_nodes_stays_apart(lab: &Lab) {
     let blue = "{preset: flannel, pools: [{cidr: 10.99.0.0/16}, {cidr: \"fd00:99::/56\"}], vxlan: {vni: 7}}";
     lab.apply("blue", blue).ok();
     for (pod, node) in [("b1", "n1"), ("b2", "n2")] {
-        wait_until(&format!("{node} has a block for {pod}"), SOON, || {
+        wait_until(&format!("{node} has a block for {pod}"), WAIT_TIMEOUT, || {
             lab.lab(&["pod", "add", pod, "--node", node, "--network", "blue"]).code == 0
         });
     }
-    wait_until("both networks have full connectivity", SOON, || {
+    wait_until("both networks have full connectivity", WAIT_TIMEOUT, || {
         ["blue", "default"].iter().all(|network| lab.lab(&["matrix", "--network", network]).code == 0)
     });
     for (from, to) in [("b1", "b2"), ("p1", "p2")] {
@@ -190,14 +194,14 @@ fn an_overlay_on_the_same_nodes_stays_apart(lab: &Lab) {
 }
 
 #[test]
-fn agents_that_are_away_and_nodes_that_leave_cost_the_others_nothing() {
+fn agent_downtime_and_node_removal_lose_no_packets() {
     let lab = calico("t-bgp-away");
     wait_for_bfd(&lab);
     let probes = Probes::between_all(&lab, &["p1", "p2"], Duration::from_millis(1));
     // Keep the agent down until BFD fails. The other nodes must detect that n1's kernel still forwards.
     for fault in ["kill", "stop"] {
         lab.lab(&["fault", "add", fault, "n1"]).ok();
-        wait_until("BFD has failed", SOON, || {
+        wait_until("BFD has failed", WAIT_TIMEOUT, || {
             lab.ask("n2", &["bgp", "peers"]).as_array().unwrap().iter().any(|peer| peer["bfd"] == "Down")
         });
         // The routes must stay after the failure.
@@ -211,7 +215,7 @@ fn agents_that_are_away_and_nodes_that_leave_cost_the_others_nothing() {
         lab.lab(&["fault", "add", "kill", "n1"]).ok();
         std::thread::sleep(Duration::from_millis(300));
         lab.lab(&["fault", "clear"]).ok();
-        wait_until("n1 has both BGP sessions again", SOON, || {
+        wait_until("n1 has both BGP sessions again", WAIT_TIMEOUT, || {
             // The agent may not answer yet.
             let run = lab.verb("n1", &["bgp", "peers", "-o", "json"]);
             let is_up = |peer: &&Value| peer["state"] == "Established" && peer["received"] == 2;
@@ -219,7 +223,7 @@ fn agents_that_are_away_and_nodes_that_leave_cost_the_others_nothing() {
         });
     }
     lab.verb("n3", &["node", "leave", "--force"]).ok();
-    wait_until("the routes to n3 are gone", SOON, || learned(&lab, "n1").len() == 2);
+    wait_until("the routes to n3 are gone", WAIT_TIMEOUT, || learned(&lab, "n1").len() == 2);
     probes.assert_none_lost(6000);
 }
 
@@ -237,6 +241,6 @@ fn routes_to_a_node_that_is_cut_off_are_gone_within_a_second() {
     for other in ["n1", "n2"] {
         lab.lab(&["fault", "rm", "partition", "n3", other]).ok();
     }
-    assert!(lab.full_within(SOON).is_some(), "n3 is not reached again");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "n3 is not reached again");
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
 }

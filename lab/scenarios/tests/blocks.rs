@@ -14,7 +14,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use tartan_scenarios::{Lab, Probe, wait_until};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Expires the lease of a stopped node at once, instead of waiting for the timeout.
 fn end_lease(lab: &Lab, node: &str) {
@@ -23,16 +23,16 @@ fn end_lease(lab: &Lab, node: &str) {
 }
 
 #[test]
-fn a_full_block_is_followed_by_another_and_an_empty_one_goes_back() {
+fn node_claims_a_block_when_full_and_releases_empty_blocks() {
     // Each block has addresses for five pods.
     let pools = "pools=[{cidr: 10.99.0.0/24, blockSize: 29}, {cidr: \"fd00:99::/112\", blockSize: 125}]";
     let lab = Lab::up("t-blocks", &["--nodes", "2", "--pods", "0", "--family", "dual", "--set", pools]);
-    wait_until("n2 knows one block of each family", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
+    wait_until("n2 knows one block of each family", WAIT_TIMEOUT, || lab.blocks("n2", "n1").len() == 2);
     lab.lab(&["pod", "add", "far", "--node", "n2"]).ok();
     for number in 1..=7 {
         lab.lab(&["pod", "add", &format!("a{number}"), "--node", "n1"]).ok();
     }
-    wait_until("n2 knows two blocks of each family", PATIENCE, || lab.blocks("n2", "n1").len() == 4);
+    wait_until("n2 knows two blocks of each family", WAIT_TIMEOUT, || lab.blocks("n2", "n1").len() == 4);
     let address = |pod: &str| lab.addresses(pod)[0].to_string();
     assert_ne!(address("default/a1"), address("default/a6"));
     // Pods in both blocks reach all pods, on the same bridge and on the other node.
@@ -51,7 +51,7 @@ fn a_full_block_is_followed_by_another_and_an_empty_one_goes_back() {
     }
     assert_eq!(lab.blocks("n2", "n1").len(), 4, "half a block is not free yet");
     lab.lab(&["pod", "rm", "a3"]).ok();
-    wait_until("the empty blocks are released", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
+    wait_until("the empty blocks are released", WAIT_TIMEOUT, || lab.blocks("n2", "n1").len() == 2);
     lab.assert_full(3, &[]);
     for number in 3..=7 {
         lab.lab(&["pod", "add", &format!("a{number}"), "--node", "n1"]).ok();
@@ -61,14 +61,14 @@ fn a_full_block_is_followed_by_another_and_an_empty_one_goes_back() {
 }
 
 #[test]
-fn a_reserved_block_is_its_nodes_whatever_happens_to_it() {
+fn reserved_block_survives_restart_disk_loss_and_node_removal() {
     let pools = "{cidr: 10.99.0.0/16, blockSize: 24, firstBlock: 10.99.10.0/24, lastBlock: 10.99.12.0/24, reservations: \
                  [{node: n2, block: 10.99.200.0/24}, {node: n3, block: 10.99.10.0/24}]}";
     let lab = Lab::up("t-blocks", &["--nodes", "2", "--pods", "1", "--set", &format!("pools=[{pools}]")]);
     let given = lab.blocks("n1", "n1");
     assert!(["10.99.11.0/24", "10.99.12.0/24"].contains(&given[0].as_str()), "{given:?}");
     let kept = ["10.99.200.0/24".to_string()];
-    wait_until("n1 knows the reserved block", PATIENCE, || lab.blocks("n1", "n2") == kept);
+    wait_until("n1 knows the reserved block", WAIT_TIMEOUT, || lab.blocks("n1", "n2") == kept);
     assert!(lab.addresses("default/p2")[0].to_string().starts_with("10.99.200."));
     lab.assert_full(2, &[]);
 
@@ -86,7 +86,7 @@ fn a_reserved_block_is_its_nodes_whatever_happens_to_it() {
     fs::remove_dir_all(lab.file("n2", "state")).unwrap();
     lab.start_healthy("n2");
     assert_ne!(lab.ask("n2", &["status"])["id"], id);
-    let wait_until_known = || wait_until("n1 knows it", PATIENCE, || lab.blocks("n1", "n2") == kept);
+    let wait_until_known = || wait_until("n1 knows it", WAIT_TIMEOUT, || lab.blocks("n1", "n2") == kept);
     wait_until_known();
 
     // The reservation survives removing the node and creating it again, even if another node joins in between.
@@ -97,7 +97,7 @@ fn a_reserved_block_is_its_nodes_whatever_happens_to_it() {
     lab.lab(&["node", "add", "n2"]).ok();
     wait_until_known();
     lab.lab(&["node", "add", "n3"]).ok();
-    wait_until("n1 knows n3's block", PATIENCE, || lab.blocks("n1", "n3") == ["10.99.10.0/24"]);
+    wait_until("n1 knows n3's block", WAIT_TIMEOUT, || lab.blocks("n1", "n3") == ["10.99.10.0/24"]);
     for (pod, node) in [("p2", "n2"), ("p3", "n3"), ("p4", "n4")] {
         lab.lab(&["pod", "add", pod, "--node", node]).ok();
     }
@@ -105,7 +105,7 @@ fn a_reserved_block_is_its_nodes_whatever_happens_to_it() {
 }
 
 #[test]
-fn a_node_takes_no_block_of_others_even_if_there_is_no_other() {
+fn node_never_claims_a_block_reserved_for_another_node() {
     let lab = Lab::up("t-blocks", &["--nodes", "1", "--pods", "0"]);
     let pool = "{cidr: 10.99.0.0/28, blockSize: 29, reservations: [{node: n8, block: 10.99.0.0/29}, \
                 {node: n9, block: 10.99.0.8/29}]}";
@@ -126,7 +126,7 @@ fn a_node_takes_no_block_of_others_even_if_there_is_no_other() {
 }
 
 #[test]
-fn a_block_that_is_reserved_later_changes_hands_when_its_pods_are_gone() {
+fn newly_reserved_block_changes_owner_when_its_pods_are_gone() {
     let lab = Lab::up("t-blocks", &["--nodes", "2", "--pods", "1"]);
     let [first, second] = ["n1", "n2"].map(|node| lab.blocks(node, node)[0].clone());
     let spec = format!(
@@ -138,21 +138,21 @@ fn a_block_that_is_reserved_later_changes_hands_when_its_pods_are_gone() {
     lab.assert_full(2, &[]);
     for (pod, node) in [("p1", "n1"), ("p2", "n2")] {
         lab.lab(&["pod", "rm", pod]).ok();
-        wait_until("the previous owner releases the block", PATIENCE, || {
+        wait_until("the previous owner releases the block", WAIT_TIMEOUT, || {
             let own = if node == "n1" { &first } else { &second };
             !lab.blocks("n1", node).contains(own)
         });
         // The new pod must not get an address from the block that is reserved for the other node.
         lab.lab(&["pod", "add", pod, "--node", node]).ok();
     }
-    wait_until("both nodes have their reserved blocks", PATIENCE, || {
+    wait_until("both nodes have their reserved blocks", WAIT_TIMEOUT, || {
         lab.blocks("n1", "n1").contains(&second) && lab.blocks("n1", "n2").contains(&first)
     });
     lab.assert_full(2, &[]);
 }
 
 #[test]
-fn pods_keep_the_family_whose_pool_goes() {
+fn pods_keep_addresses_of_a_family_whose_pool_is_removed() {
     let pools = ["{cidr: 10.244.0.0/16}", "{cidr: \"fd00:10:244::/56\"}"];
     for (path, attachment) in [("vxlan", "bridge"), ("direct", "routed")] {
         let sets = [format!("paths=[{path}]"), format!("attachment={attachment}")];
@@ -184,8 +184,8 @@ fn pods_keep_the_family_whose_pool_goes() {
         for pod in ["p1", "p2"] {
             lab.lab(&["pod", "rm", pod]).ok();
         }
-        wait_until("the IPv6 blocks are released", PATIENCE, || all_blocks() == 2);
-        wait_until("the IPv6 pod routes are gone", PATIENCE, || {
+        wait_until("the IPv6 blocks are released", WAIT_TIMEOUT, || all_blocks() == 2);
+        wait_until("the IPv6 pod routes are gone", WAIT_TIMEOUT, || {
             !lab.on_node("n1", &["ip", "-6", "route", "show"]).contains("fd00:10:244:")
         });
     }
@@ -199,7 +199,7 @@ fn a_node_whose_address_changes_while_its_agent_is_stopped_keeps_its_block() {
     lab.on_node("n1", &["ip", "address", "delete", "172.30.0.1/16", "dev", "eth0"]);
     lab.on_node("n1", &["ip", "address", "add", "172.30.7.7/16", "dev", "eth0"]);
     lab.start_healthy("n1");
-    wait_until("n2 reaches n1 by its new address", PATIENCE, || {
+    wait_until("n2 reaches n1 by its new address", WAIT_TIMEOUT, || {
         lab.ask("n2", &["peers"])[0]["address"] == "172.30.7.7"
     });
     assert_eq!(lab.blocks("n2", "n1"), before);
@@ -254,9 +254,9 @@ fn two_networks(first: &str, second: &str) {
     // Delete one network while it has pods, and create it again. The other network must not be affected.
     lab.verb("n1", &["delete", "clusternetwork", "blue"]).ok();
     let is_shut = || lab.lab(&["matrix", "--network", "blue", "-o", "json"]).code == 1;
-    wait_until("the network's pods are disconnected", PATIENCE, is_shut);
+    wait_until("the network's pods are disconnected", WAIT_TIMEOUT, is_shut);
     for node in ["n1", "n2", "n3"] {
-        wait_until("its device is gone", PATIENCE, || {
+        wait_until("its device is gone", WAIT_TIMEOUT, || {
             !lab.on_node(node, &["ip", "-o", "link"]).contains("tartan.16777215")
         });
     }
@@ -291,7 +291,7 @@ fn two_networks_on_the_same_nodes_both_bridged() {
 }
 
 #[test]
-fn a_switch_of_kind_and_numbers_leaves_nothing_of_before() {
+fn changing_attachment_pool_and_vni_removes_the_previous_state() {
     let lab = Lab::up("t-blocks", &["--nodes", "2", "--pods", "1"]);
     lab.lab(&["pod", "rm", "p1"]).ok();
     lab.lab(&["pod", "rm", "p2"]).ok();
@@ -304,7 +304,7 @@ fn a_switch_of_kind_and_numbers_leaves_nothing_of_before() {
         let asks = ["ip -o -d link", "ip route", "ip neighbor", "bridge fdb", "nft list ruleset"];
         let shown = || asks.map(|ask| lab.on_node(node, &ask.split(' ').collect::<Vec<_>>())).join("\n");
         let old = ["tartan.1:", "tartan0:", "10.244.", "dstport 8472"];
-        wait_until("the previous configuration is removed", PATIENCE, || {
+        wait_until("the previous configuration is removed", WAIT_TIMEOUT, || {
             let shown = shown();
             !old.iter().any(|word| shown.contains(word))
         });

@@ -31,7 +31,7 @@ fn blocks(lab: &Lab) -> Vec<String> {
 }
 
 #[test]
-fn pools_change_and_blocks_go_back_when_their_pods_are_gone() {
+fn old_pool_blocks_are_released_when_their_pods_are_gone() {
     let lab = Lab::up("t-change", &["--nodes", "2", "--pods", "1"]);
     // Each of the two nodes has one block within `range`. Which block a node gets is random.
     let all_in = |lab: &Lab, range: &str| {
@@ -65,7 +65,7 @@ fn pools_change_and_blocks_go_back_when_their_pods_are_gone() {
 }
 
 #[test]
-fn what_a_network_says_changes_under_living_pods() {
+fn network_spec_can_change_while_pods_run() {
     let lab = Lab::up("t-change", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
     let pools = "pools: [{cidr: 10.244.0.0/16}, {cidr: \"fd00:10:244::/56\"}]";
     for change in ["attachment: routed", "vxlan: {vni: 77}", "vxlan: {port: 4789}", "mtu: 1300", "mtu: auto"]
@@ -84,7 +84,7 @@ fn what_a_network_says_changes_under_living_pods() {
 }
 
 #[test]
-fn a_node_that_stands_in_a_pool_harms_nobody_else() {
+fn node_address_inside_a_pool_does_not_affect_other_nodes() {
     let lab = Lab::up("t-change", &["--nodes", "2", "--pods", "1"]);
     let store = Sqlite::open(&lab.file("store", "tartan.db")).expect("the store");
     for (id, address) in [("a".repeat(32), "10.1.2.3/8"), ("b".repeat(32), "10.244.9.9/24")] {
@@ -138,7 +138,7 @@ fn an_agent_whose_name_is_taken_over_ends() {
 }
 
 #[test]
-fn an_add_that_cannot_be_recorded_is_not_done() {
+fn add_fails_without_changes_if_it_cannot_be_recorded() {
     let lab = Lab::up("t-change", &["--nodes", "1", "--pods", "0"]);
     let container = Container::make(&lab, "n1", 1);
     let links = || lab.on_node("n1", &["ip", "-o", "link"]).lines().count();

@@ -13,7 +13,9 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tartan_scenarios::before::{addresses, assert_back, assert_nothing_left, kept_endpoints, state};
+use tartan_scenarios::before::{
+    addresses, assert_nothing_left, assert_state_restored, kept_endpoints, state,
+};
 use tartan_scenarios::{Container, Lab, Run, run_plugin, start_plugin, wait_until};
 
 const CHECKED: &str = "1.1.0";
@@ -32,7 +34,7 @@ fn check(container: &Container, result: &Value) -> Run {
 }
 
 #[test]
-fn a_check_finds_each_damage_and_mends_none() {
+fn check_reports_each_damage_and_repairs_nothing() {
     for attachment in ["routed", "bridge"] {
         let set = format!("attachment={attachment}");
         let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "0", "--family", "dual", "--set", &set]);
@@ -81,7 +83,7 @@ fn a_check_finds_each_damage_and_mends_none() {
 }
 
 #[test]
-fn a_check_knows_the_container_and_its_namespace() {
+fn check_verifies_the_container_and_its_namespace() {
     let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "0"]);
     let [container, other] = [1, 2].map(|n| Container::make(&lab, "n1", n));
     let mut result = container.add();
@@ -105,7 +107,7 @@ fn a_check_knows_the_container_and_its_namespace() {
 }
 
 #[test]
-fn a_gc_takes_what_is_not_listed_of_its_own_network_and_nothing_else() {
+fn gc_removes_only_unlisted_attachments_of_its_own_network() {
     let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "1", "--family", "dual"]);
     let before = state(&lab);
     let made: Vec<Container> = (0..4).map(|n| Container::make(&lab, "n1", n)).collect();
@@ -137,7 +139,7 @@ fn a_gc_takes_what_is_not_listed_of_its_own_network_and_nothing_else() {
     for pod in [&pods[0], &pods[3]] {
         assert_eq!(pod.call_with("GC", &[("cni.dev/valid-attachments", Value::Null)]).code, 0);
     }
-    assert_back(&lab, &before);
+    assert_state_restored(&lab, &before);
     // The lab's own pod remains, because its CNI network name differs from all those that GC ran for.
     assert_eq!(kept_endpoints(&lab).len(), 1);
 }
@@ -147,7 +149,7 @@ const OTHER: &str = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmeta
     {cidr: \"fd00:77::/56\", blockSize: 64}]}\n";
 
 #[test]
-fn status_tells_when_the_pods_of_a_network_are_shut() {
+fn status_reports_disconnected_pods_of_a_deleted_network() {
     let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "0"]);
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("other.yaml");
@@ -230,11 +232,11 @@ fn several_interfaces(attachment: &str) {
     assert_eq!(routes(&third.add()), ["0.0.0.0/0", "::/0"]);
     second.del();
     third.del();
-    assert_back(&lab, &before);
+    assert_state_restored(&lab, &before);
 }
 
 #[test]
-fn a_default_route_of_others_is_neither_taken_nor_in_the_way() {
+fn existing_default_route_is_kept_and_does_not_block_add() {
     for attachment in ["attachment=routed", "attachment=bridge"] {
         let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "1", "--set", attachment]);
         let container = Container::make(&lab, "n1", 1);
@@ -302,7 +304,7 @@ fn other_plugin(lab: &Lab, container: &Container, command: &str, conf: &Value) -
 }
 
 #[test]
-fn it_works_before_and_behind_other_plugins() {
+fn plugin_works_before_and_after_other_plugins_in_a_chain() {
     let lab =
         Lab::up("t-cni", &["--nodes", "1", "--pods", "1", "--family", "dual", "--set", "attachment=routed"]);
     let before = state(&lab);
@@ -343,12 +345,12 @@ fn it_works_before_and_behind_other_plugins() {
         let run = container.call_with("DEL", &[version_key, ("prevResult", result)]);
         assert_eq!((run.code, run.stdout.as_str()), (0, ""));
         drop(container);
-        assert_back(&lab, &before);
+        assert_state_restored(&lab, &before);
     }
 }
 
 #[test]
-fn a_container_that_comes_again_in_another_namespace_is_added_anew() {
+fn container_can_be_added_again_in_another_namespace() {
     for attachment in ["attachment=routed", "attachment=bridge"] {
         let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "1", "--set", attachment]);
         let before = state(&lab);
@@ -370,12 +372,12 @@ fn a_container_that_comes_again_in_another_namespace_is_added_anew() {
         assert!(elsewhere.pings("eth0", &lab.addresses("default/p1")[0].to_string()));
         assert_eq!(kept_endpoints(&lab).len(), 2);
         container.del();
-        assert_back(&lab, &before);
+        assert_state_restored(&lab, &before);
     }
 }
 
 #[test]
-fn a_del_is_done_as_often_as_it_is_asked_for() {
+fn del_is_idempotent() {
     let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "0"]);
     let before = state(&lab);
     let [container, other, never] = [1, 2, 3].map(|n| Container::make(&lab, "n1", n));
@@ -434,7 +436,7 @@ fn a_del_without_an_agent_is_done_by_the_next_one() {
 }
 
 /// Returns true if the plugin has connected to the agent and is waiting for the reply.
-fn has_asked(lab: &Lab, plugin: &Child) -> bool {
+fn is_waiting_for_agent(lab: &Lab, plugin: &Child) -> bool {
     let of_plugin = |file| std::fs::read_to_string(format!("/proc/{}/{file}", plugin.id())).expect("it runs");
     let folder = lab.file("n1", "").display().to_string();
     // The agent's end of the connection appears in the client's network namespace (`unix_stream_connect`, net/unix/af_unix.c).
@@ -442,7 +444,7 @@ fn has_asked(lab: &Lab, plugin: &Child) -> bool {
 }
 
 #[test]
-fn a_plugin_that_was_killed_gets_nothing() {
+fn add_of_a_killed_plugin_leaves_nothing_behind() {
     let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "0"]);
     let before = state(&lab);
     let agent = nix::unistd::Pid::from_raw(lab.agent("n1"));
@@ -452,7 +454,9 @@ fn a_plugin_that_was_killed_gets_nothing() {
     signal(nix::sys::signal::Signal::SIGSTOP);
     let asked = |command| {
         let plugin = start_plugin(&mut container.command(command), &container.conf());
-        wait_until("the plugin has sent its request", Duration::from_secs(5), || has_asked(&lab, &plugin));
+        wait_until("the plugin has sent its request", Duration::from_secs(5), || {
+            is_waiting_for_agent(&lab, &plugin)
+        });
         plugin
     };
     let mut add = asked("ADD");

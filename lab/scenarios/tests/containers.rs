@@ -24,7 +24,7 @@ use tartan_kernel::netns;
 use tartan_scenarios::{Lab, Probe, Run, holds_within, lock, run_command, wait_until};
 
 /// Timeout for connecting and for reading a response.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Moves this thread and its children into a mount namespace with an empty /run, an empty /var/lib, and a pure cgroup v2
 /// hierarchy. podman and the CNI library write to host paths that cannot be configured.
@@ -168,10 +168,10 @@ impl Place {
 #[track_caller]
 fn ask(from: &Path, to: SocketAddr) -> String {
     let netns = netns::open(from).expect("a namespace");
-    let stream = netns::run_in(netns.as_fd(), || TcpStream::connect_timeout(&to, PATIENCE));
+    let stream = netns::run_in(netns.as_fd(), || TcpStream::connect_timeout(&to, REQUEST_TIMEOUT));
     let mut stream =
         stream.expect("to enter").unwrap_or_else(|error| panic!("{} to {to}: {error}", from.display()));
-    stream.set_read_timeout(Some(PATIENCE)).expect("a time");
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT)).expect("a time");
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").expect("to ask");
     let mut answer = String::new();
     // Ignore errors: the server may end with a reset, and the data before it is still valid.

@@ -60,7 +60,7 @@ fn thread(agent: i32, name: &str) -> String {
 }
 
 #[test]
-fn an_add_waits_for_no_disk_and_is_kept_all_the_same() {
+fn add_survives_a_kill_without_waiting_for_a_disk_sync() {
     let lab = Lab::up("t-disk", &["--nodes", "1", "--pods", "0"]);
     let folder = tempfile::tempdir().expect("a folder");
     let agent = lab.agent("n1");

@@ -18,7 +18,7 @@ use tartan_scenarios::{Lab, Probes, wait_until};
 
 /// How long etcd stays down in the outage test.
 const OUTAGE: Duration = Duration::from_secs(20);
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts probes between all the given pods, to run during a store failure.
 fn probes(lab: &Lab, pods: &[&str]) -> Probes {
@@ -45,7 +45,9 @@ fn an_outage_changes_nothing_in_the_kernel_and_agents_that_start_in_it_wait() {
     lab.lab(&["pod", "rm", "spare"]).ok();
     lab.lab(&["pod", "add", "late", "--node", "n2"]).ok();
     let words = "cannot reach etcd at 172.30.255.254:2379";
-    wait_until("n2 reports that etcd is unreachable", PATIENCE, || lab.status("n2")["reasons"].to_string().contains(words));
+    wait_until("n2 reports that etcd is unreachable", WAIT_TIMEOUT, || {
+        lab.status("n2")["reasons"].to_string().contains(words)
+    });
     let status = lab.status("n2");
     assert_eq!((&status["store"]["connected"], &status["healthy"]), (&false.into(), &false.into()));
     let applied = lab.verb("n1", &["get", "ClusterNetwork"]);
@@ -79,15 +81,15 @@ fn an_outage_changes_nothing_in_the_kernel_and_agents_that_start_in_it_wait() {
 }
 
 #[test]
-fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
+fn agents_restore_lost_entries_after_a_wipe_or_snapshot_restore() {
     let lab = Lab::up("t-etcd-wipe", &["--store", "etcd", "--nodes", "3", "--pods", "1", "--family", "dual"]);
-    assert!(lab.full_within(PATIENCE).is_some(), "every node knows the blocks of the others");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "every node knows the blocks of the others");
     let before = ["n1", "n2", "n3"].map(|node| lab.ways(node));
     let ipam = lab.ask("n1", &["ipam"]);
     let probes = probes(&lab, &["p1", "p2", "p3"]);
 
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("all keys are restored", PATIENCE, || {
+    wait_until("all keys are restored", WAIT_TIMEOUT, || {
         // The keys are three nodes, three blocks of each family, three pods, and a network with its transport.
         lab.etcd_keys("").len() == 14
     });
@@ -113,7 +115,7 @@ fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
     restore(&lab, file, &data);
     lab.lab(&["store", "start"]).ok();
     lab.wait_until_healthy(&["n1", "n2", "n3", "n4"]);
-    wait_until("what came after the snapshot is back", PATIENCE, || {
+    wait_until("what came after the snapshot is back", WAIT_TIMEOUT, || {
         lab.etcd_keys("network/").contains(&"network/late".into()) && lab.etcd_keys("node/").len() == 4
     });
     // A node that joins now learns everything from the store.
@@ -122,7 +124,7 @@ fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
 }
 
 #[test]
-fn who_sees_a_wipe_late_puts_no_deleted_network_back_and_who_died_before_it_can_be_taken_out() {
+fn after_a_wipe_deleted_networks_stay_deleted_and_dead_nodes_can_be_removed() {
     let lab = Lab::up("t-etcd-late", &["--store", "etcd", "--nodes", "3", "--pods", "0"]);
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("red.yaml");
@@ -132,29 +134,29 @@ fn who_sees_a_wipe_late_puts_no_deleted_network_back_and_who_died_before_it_can_
     fs::write(&file, red).expect("a file");
     lab.verb("n1", &["apply", "-f", file.to_str().expect("text")]).ok();
     let has_red = |node: &str| lab.on_node(node, &["ip", "-o", "link"]).contains(": tartan.77:");
-    wait_until("red is there", PATIENCE, || {
+    wait_until("red is there", WAIT_TIMEOUT, || {
         has_red("n1") && has_red("n2") && lab.blocks("n3", "n2").contains(&"10.77.0.0/24".into())
     });
     lab.lab(&["fault", "add", "kill", "n3"]).ok();
     let late = Pid::from_raw(lab.agent("n2"));
     kill(late, Signal::SIGSTOP).expect("the agent is there");
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("n1 has restored its entries", PATIENCE, || lab.etcd_keys("network/").len() == 2);
+    wait_until("n1 has restored its entries", WAIT_TIMEOUT, || lab.etcd_keys("network/").len() == 2);
     lab.verb("n1", &["delete", "ClusterNetwork", "red"]).ok();
     assert!(lab.verb("n1", &["node", "leave", "n3"]).stderr.contains("may be alive"));
     kill(late, Signal::SIGCONT).expect("the agent is there");
-    wait_until("n2 has restored its own entries", PATIENCE, || lab.etcd_keys("node/").len() == 2);
-    wait_until("network red is removed", PATIENCE, || !has_red("n1") && !has_red("n2"));
+    wait_until("n2 has restored its own entries", WAIT_TIMEOUT, || lab.etcd_keys("node/").len() == 2);
+    wait_until("network red is removed", WAIT_TIMEOUT, || !has_red("n1") && !has_red("n2"));
     assert_eq!(lab.etcd_keys("network/"), ["network/default"]);
 
     assert!(!lab.blocks("n2", "n3").is_empty(), "n2 still knows n3's blocks from memory");
     let mut left = lab.verb("n1", &["node", "leave", "n3", "-o", "json"]);
-    wait_until("n3 is known to be down", PATIENCE, || {
+    wait_until("n3 is known to be down", WAIT_TIMEOUT, || {
         left = lab.verb("n1", &["node", "leave", "n3", "-o", "json"]);
         left.code == 0
     });
     assert_eq!(left.json()["node"], "n3");
-    wait_until("n1 and n2 have removed n3", PATIENCE, || {
+    wait_until("n1 and n2 have removed n3", WAIT_TIMEOUT, || {
         let knows = |node: &str| lab.ask(node, &["nodes"]).as_array().is_some_and(|rows| rows.len() > 2);
         !["n1", "n2"].into_iter().any(|node| knows(node) || !lab.blocks(node, "n3").is_empty())
     });
@@ -167,7 +169,7 @@ fn who_sees_a_wipe_late_puts_no_deleted_network_back_and_who_died_before_it_can_
 }
 
 #[test]
-fn an_idle_agent_that_was_away_at_a_wipe_takes_its_own_block_again() {
+fn idle_agent_that_was_down_during_a_wipe_reclaims_its_block() {
     let lab = Lab::up("t-etcd-idle", &["--store", "etcd", "--nodes", "2", "--pods", "0"]);
     // Assign n2 a block that it would not choose itself. It then has two blocks, and releases the higher one.
     let id = lab.status("n2")["id"].as_str().expect("text").to_owned();
@@ -175,10 +177,10 @@ fn an_idle_agent_that_was_away_at_a_wipe_takes_its_own_block_again() {
     let key = format!("/tartan/entry/block/default/10.244.{other}.0-24");
     lab.etcdctl(&["put", &key, &format!("{{\"node\":\"{id}\"}}")]);
     let given = [format!("10.244.{other}.0/24")];
-    wait_until("n2 has released its original block", PATIENCE, || lab.blocks("n1", "n2") == given);
+    wait_until("n2 has released its original block", WAIT_TIMEOUT, || lab.blocks("n1", "n2") == given);
     lab.lab(&["fault", "add", "kill", "n2"]).ok();
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("n1 has restored its entries", PATIENCE, || {
+    wait_until("n1 has restored its entries", WAIT_TIMEOUT, || {
         lab.etcd_keys("network/").len() == 1 && lab.etcd_keys("block/").len() == 1
     });
     lab.lab(&["fault", "clear"]).ok();
@@ -212,7 +214,7 @@ fn restore(lab: &Lab, snapshot: &str, data: &PathBuf) {
 }
 
 #[test]
-fn three_members_lose_their_leader_and_nobody_notices() {
+fn etcd_leader_loss_drops_no_packets() {
     let lab = Lab::up(
         "t-etcd-three",
         &["--store", "etcd", "--etcd-members", "3", "--nodes", "3", "--pods", "1", "--underlay", "ipv4"],
@@ -242,7 +244,7 @@ fn three_members_lose_their_leader_and_nobody_notices() {
 
 /// Acceptance check A11, with more agents than blocks.
 #[test]
-fn ten_agents_that_race_for_eight_blocks_get_one_or_say_why_and_none_ends() {
+fn agents_racing_for_too_few_blocks_get_one_or_report_it_and_keep_running() {
     let lab = Lab::up("t-etcd-race", &["--store", "etcd", "--nodes", "10", "--pods", "0"]);
     let nodes: Vec<String> = (1..=10).map(|number| format!("n{number}")).collect();
     let agents: Vec<i32> = nodes.iter().map(|node| lab.agent(node)).collect();
@@ -255,7 +257,7 @@ fn ten_agents_that_race_for_eight_blocks_get_one_or_say_why_and_none_ends() {
     };
     let mut all = nodes.clone();
     all.sort();
-    wait_until("n1 knows ten blocks", PATIENCE, || owners("default").len() >= all.len());
+    wait_until("n1 knows ten blocks", WAIT_TIMEOUT, || owners("default").len() >= all.len());
     assert_eq!(owners("default"), all, "ten that started at once have a block each");
 
     let folder = tempfile::tempdir().expect("a folder");
@@ -264,12 +266,12 @@ fn ten_agents_that_race_for_eight_blocks_get_one_or_say_why_and_none_ends() {
                 spec: {pools: [{cidr: 10.77.0.0/24, blockSize: 27}], vxlan: {vni: 77}}\n";
     fs::write(&file, text).expect("a file");
     lab.verb("n1", &["apply", "-f", file.to_str().expect("text")]).ok();
-    wait_until("all blocks have an owner", PATIENCE, || owners("few").len() == 8);
+    wait_until("all blocks have an owner", WAIT_TIMEOUT, || owners("few").len() == 8);
     let mut with = owners("few");
     with.dedup();
     assert_eq!(with.len(), 8, "no node has two blocks: {with:?}");
     for node in nodes.iter().filter(|node| !with.contains(node)) {
-        wait_until("a node without a block reports it", PATIENCE, || {
+        wait_until("a node without a block reports it", WAIT_TIMEOUT, || {
             lab.status(node)["reasons"].to_string().contains("network few: its ipv4 pools have no free block")
         });
     }
@@ -300,7 +302,7 @@ fn a_revoked_lease_is_taken_again_and_a_compaction_behind_the_watch_is_caught_up
     for lease in lab.etcdctl(&["lease", "list"]).lines().skip(1) {
         lab.etcdctl(&["lease", "revoke", lease.trim()]);
     }
-    wait_until("the lease is taken again", PATIENCE, || created() > Some(first) && alive() == held);
+    wait_until("the lease is taken again", WAIT_TIMEOUT, || created() > Some(first) && alive() == held);
     lab.wait_until_healthy(&["n1", "n2"]);
 
     // Pause an agent, break its connection by restarting etcd, and compact away a change that it has not seen.
@@ -315,10 +317,10 @@ fn a_revoked_lease_is_taken_again_and_a_compaction_behind_the_watch_is_caught_up
     let revision: serde_json::Value = serde_json::from_str(&told).expect("JSON");
     lab.etcdctl(&["compaction", &revision["header"]["revision"].to_string()]);
     kill(stopped, Signal::SIGCONT).expect("the agent is there");
-    wait_until("the agent has caught up", PATIENCE, || lab.status("n2")["networks"][0]["mtu"] == 1300);
+    wait_until("the agent has caught up", WAIT_TIMEOUT, || lab.status("n2")["networks"][0]["mtu"] == 1300);
     lab.etcdctl(&["put", key, network.trim()]);
     lab.wait_until_healthy(&["n1", "n2"]);
-    wait_until("all is as before", PATIENCE, || ["n1", "n2"].map(|node| lab.ways(node)) == before);
+    wait_until("all is as before", WAIT_TIMEOUT, || ["n1", "n2"].map(|node| lab.ways(node)) == before);
     assert_eq!(["n1", "n2"].map(|node| lab.agent(node)), agents);
     probes.assert_none_lost(200);
 }

@@ -16,11 +16,11 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tartan_fault::{Point, VARIABLE};
-use tartan_scenarios::before::{addresses, assert_back, kept_endpoints, state};
+use tartan_scenarios::before::{addresses, assert_state_restored, kept_endpoints, state};
 use tartan_scenarios::{Container, Lab, Run, holds_within, programs, run_plugin, start_plugin, wait_until};
 
 /// Maximum time to wait for the agent to reach a fault point, or to save its state.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The operation that must clean up after the crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,7 @@ enum Next {
 
 /// Returns the crash cases for a fault point. Each has the program that crashes, the CNI command, and whether the interface
 /// stays. It stays if the runtime may rightly assume that it exists, so an agent restart must not remove it.
-fn fate(point: Point) -> Vec<(&'static str, &'static str, bool)> {
+fn crash_cases(point: Point) -> Vec<(&'static str, &'static str, bool)> {
     match point {
         Point::PluginAsks => vec![("tartan-cni", "ADD", false), ("tartan-cni", "DEL", true)],
         Point::PluginAnswered => vec![("tartan-cni", "ADD", true), ("tartan-cni", "DEL", false)],
@@ -66,7 +66,7 @@ impl Stage<'_> {
     }
 
     /// Replaces the lab's agent with one that crashes at `point`.
-    fn mortal_agent(&self, point: Point) -> Child {
+    fn start_crashing_agent(&self, point: Point) -> Child {
         self.kill_agent();
         let mut agent = Command::new(programs().join("tartan"));
         agent.args(["lab", "--name", self.lab.name(), "node", "exec", "n1", "--"]);
@@ -85,7 +85,7 @@ impl Stage<'_> {
         command: &str,
         plugin_lives: bool,
     ) -> Run {
-        let agent = self.mortal_agent(point);
+        let agent = self.start_crashing_agent(point);
         let mut plugin = start_plugin(&mut container.command(command), &conf(container));
         assert_dies(agent, point);
         if !plugin_lives {
@@ -98,7 +98,12 @@ impl Stage<'_> {
     fn with_dying_plugin(&self, point: Point, container: &Container, command: &str) -> Run {
         let mut plugin = container.command(command);
         let (run, _) = run_plugin(plugin.env(VARIABLE, point.name()), &container.conf());
-        assert_eq!((run.code, run.stdout.as_str()), (-1, ""), "{}: the plugin must crash at this point", point.name());
+        assert_eq!(
+            (run.code, run.stdout.as_str()),
+            (-1, ""),
+            "{}: the plugin must crash at this point",
+            point.name()
+        );
         run
     }
 
@@ -120,8 +125,10 @@ impl Stage<'_> {
 
     #[track_caller]
     fn assert_nothing_left(&self, container: &Container) {
-        assert_back(self.lab, &self.before);
-        wait_until("the endpoint is removed from the saved state", PATIENCE, || kept_endpoints(self.lab) == self.kept);
+        assert_state_restored(self.lab, &self.before);
+        wait_until("the endpoint is removed from the saved state", WAIT_TIMEOUT, || {
+            kept_endpoints(self.lab) == self.kept
+        });
         let inside = container.ip("-o link");
         assert_eq!(inside.lines().count(), 1, "the pod has more than its loopback: {inside}");
     }
@@ -130,7 +137,10 @@ impl Stage<'_> {
     #[track_caller]
     fn assert_addable(&self, container: &Container) {
         let given = addresses(&container.add());
-        assert!(given.iter().all(|address| !self.living.contains(address)), "address allocated twice: {given:?}");
+        assert!(
+            given.iter().all(|address| !self.living.contains(address)),
+            "address allocated twice: {given:?}"
+        );
         container.del();
     }
 }
@@ -144,38 +154,42 @@ fn conf(container: &Container) -> Value {
 
 #[track_caller]
 fn assert_dies(mut agent: Child, point: Point) {
-    let died = holds_within(PATIENCE, || agent.try_wait().expect("a child").is_some());
+    let died = holds_within(WAIT_TIMEOUT, || agent.try_wait().expect("a child").is_some());
     if !died {
         agent.kill().expect("the process has not been reaped");
     }
     let end = agent.wait_with_output().expect("the agent exits");
     let log = String::from_utf8_lossy(&end.stderr);
-    assert!(died && end.status.signal() == Some(Signal::SIGKILL as i32), "{}: the agent did not crash: {log}", point.name());
+    assert!(
+        died && end.status.signal() == Some(Signal::SIGKILL as i32),
+        "{}: the agent did not crash: {log}",
+        point.name()
+    );
 }
 
 #[test]
-fn a_del_clears_what_a_death_at_any_point_left() {
-    die_everywhere("routed", Next::Del);
+fn del_cleans_up_after_a_crash_at_any_point() {
+    crash_at_every_point("routed", Next::Del);
 }
 
 #[test]
-fn a_gc_clears_what_a_death_at_any_point_left() {
-    die_everywhere("routed", Next::Gc);
+fn gc_cleans_up_after_a_crash_at_any_point() {
+    crash_at_every_point("routed", Next::Gc);
 }
 
 #[test]
-fn a_restart_clears_what_a_death_at_any_point_left_of_routed_pods() {
-    die_everywhere("routed", Next::Restart);
+fn restart_cleans_up_routed_pods_after_a_crash_at_any_point() {
+    crash_at_every_point("routed", Next::Restart);
 }
 
 /// DEL and GC treat bridged pods like routed ones. Only the kernel state that a restarted agent finds is different.
 #[test]
-fn a_restart_clears_what_a_death_at_any_point_left_of_bridged_pods() {
-    die_everywhere("bridge", Next::Restart);
+fn restart_cleans_up_bridged_pods_after_a_crash_at_any_point() {
+    crash_at_every_point("bridge", Next::Restart);
 }
 
 /// For each fault point, crashes the program that reaches it, runs `next`, and asserts that nothing is left over.
-fn die_everywhere(attachment: &str, next: Next) {
+fn crash_at_every_point(attachment: &str, next: Next) {
     let set = format!("attachment={attachment}");
     let lab = Lab::up("t-fault", &["--nodes", "1", "--pods", "0", "--family", "dual", "--set", &set]);
     // These pods use a different CNI network name, so that no GC removes them.
@@ -183,7 +197,9 @@ fn die_everywhere(attachment: &str, next: Next) {
     let pods: Vec<Container> = living.iter().map(|one| one.beside("eth0", "default", "living")).collect();
     let given = pods.iter().flat_map(|pod| addresses(&pod.add())).collect();
     let stage = Stage { before: state(&lab), kept: kept_endpoints(&lab), living: given, lab: &lab };
-    let deaths = Point::ALL.iter().flat_map(|point| fate(*point).into_iter().map(|fate| (*point, fate)));
+    let deaths = Point::ALL
+        .iter()
+        .flat_map(|point| crash_cases(*point).into_iter().map(|crash_cases| (*point, crash_cases)));
     for (number, (point, (program, command, stays))) in (10..).zip(deaths) {
         println!("{} {command}", point.name());
         let container = Container::make(&lab, "n1", number);
@@ -208,7 +224,7 @@ fn pods_address<'a>(stage: &'a Stage<'_>, number: usize) -> &'a str {
 }
 
 #[test]
-fn an_agent_that_dies_in_an_add_has_the_runtime_try_again() {
+fn agent_crash_during_add_makes_the_runtime_retry() {
     let lab = Lab::up("t-fault", &["--nodes", "1", "--pods", "0"]);
     let stage = Stage { before: state(&lab), kept: Vec::new(), living: BTreeSet::new(), lab: &lab };
     let container = Container::make(&lab, "n1", 1);

@@ -14,10 +14,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tartan_scenarios::{Lab, Place, Story, Traces, inside, lock, run_command, wait_until};
+use tartan_scenarios::{FaultSequence, Lab, Place, ResourceSnapshot, inside, lock, run_command, wait_until};
 
 /// Maximum time for connectivity to recover after faults are cleared. This is five times the design goal.
-const HEALED: Duration = Duration::from_secs(25);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(25);
 const UNDERLAYS: [&str; 2] = ["ipv4", "ipv6"];
 /// A port that is otherwise unused on the nodes.
 const PORT: u16 = 9000;
@@ -33,7 +33,7 @@ fn add(lab: &Lab, fault: &str) {
 /// Clears all faults, and asserts that full connectivity returns.
 fn clear(lab: &Lab) {
     lab.lab(&["fault", "clear"]).ok();
-    assert!(lab.full_within(HEALED).is_some());
+    assert!(lab.full_within(RECOVERY_TIMEOUT).is_some());
     assert_eq!(faults(lab), json!([]));
     assert_eq!(tables(lab), "");
 }
@@ -71,7 +71,7 @@ fn partitions_cut_exactly_their_pairs_in_both_families() {
 }
 
 #[test]
-fn what_is_one_way_passes_the_other_way() {
+fn one_way_faults_block_only_one_direction() {
     for underlay in UNDERLAYS {
         let lab = lab(underlay);
         let [n1, n2, n3] = nodes(&lab);
@@ -96,7 +96,7 @@ fn what_is_one_way_passes_the_other_way() {
 }
 
 #[test]
-fn a_blocked_port_takes_the_overlay_and_leaves_the_rest_of_the_wire() {
+fn blocking_the_vxlan_port_cuts_only_the_overlay() {
     for underlay in UNDERLAYS {
         let lab = lab(underlay);
         let [n1, n2, n3] = nodes(&lab);
@@ -173,7 +173,7 @@ fn large_packets_vanish_and_small_ones_pass() {
 }
 
 #[test]
-fn half_of_the_packets_vanish_by_chance() {
+fn loss_fault_drops_about_half_of_the_packets() {
     let lab = lab("ipv4");
     let [n1, n2, n3] = nodes(&lab);
     assert_eq!(n1.send(&n2, PORT, 1000, 8), 1000);
@@ -188,7 +188,7 @@ fn half_of_the_packets_vanish_by_chance() {
 }
 
 #[test]
-fn the_outside_is_an_end_like_others() {
+fn faults_also_apply_to_the_outside_host() {
     let lab = lab("ipv4");
     let [n1, n2, _] = nodes(&lab);
     let outside = Place { netns: lab.netns("outside"), address: "192.0.2.2".parse().unwrap() };
@@ -217,7 +217,7 @@ fn the_outside_is_an_end_like_others() {
 }
 
 #[test]
-fn agents_end_and_come_back_behind_a_partition() {
+fn agents_stop_and_restart_during_a_partition() {
     let lab = lab("ipv4");
     add(&lab, "partition n1 n2");
     add(&lab, "kill n1");
@@ -249,7 +249,7 @@ fn agents_end_and_come_back_behind_a_partition() {
 }
 
 #[test]
-fn a_fault_whose_agent_does_not_come_up_still_stands() {
+fn kill_fault_stays_active_if_the_agent_fails_to_start() {
     let lab = Lab::up("t-fault", &["--nodes", "2", "--pods", "0"]);
     add(&lab, "kill n1");
     add(&lab, "partition n1 n2");
@@ -268,7 +268,7 @@ fn a_fault_whose_agent_does_not_come_up_still_stands() {
 }
 
 #[test]
-fn faults_that_cannot_be_are_refused() {
+fn invalid_faults_are_rejected() {
     let lab = Lab::up("t-fault", &["--nodes", "2", "--pods", "0"]);
     add(&lab, "partition n1 n2");
     add(&lab, "loss n1 n2 10");
@@ -324,9 +324,9 @@ fn a_fault_that_the_kernel_refuses_changes_nothing() {
 }
 
 #[test]
-fn a_nodes_faults_go_with_it_and_a_labs_with_the_lab() {
+fn faults_are_removed_with_their_node_or_lab() {
     let _lock = lock();
-    let before = Traces::now();
+    let before = ResourceSnapshot::now();
     let lab = Lab::beside("t-fault", &["--nodes", "3", "--pods", "0"]);
     for fault in ["partition n1 n2", "mtu n1 n3 1000", "kill n1", "loss n2 n3 10"] {
         add(&lab, fault);
@@ -340,15 +340,18 @@ fn a_nodes_faults_go_with_it_and_a_labs_with_the_lab() {
 }
 
 #[test]
-fn any_story_of_faults_ends_well() {
+fn connectivity_recovers_after_random_fault_sequences() {
     for (seed, underlay) in [(4, "ipv4"), (2026, "ipv6")] {
         let lab =
             Lab::up("t-story", &["--nodes", "5", "--pods", "1", "--family", "dual", "--underlay", underlay]);
-        let story = Story::new(seed, 5);
+        let story = FaultSequence::new(seed, 5);
         story.play(&lab);
         let healing = Instant::now();
         lab.lab(&["fault", "clear"]).ok();
-        let full = lab.full_within(HEALED.saturating_sub(healing.elapsed()));
-        assert!(full.is_some(), "no full connectivity within {HEALED:?} of clearing the faults\n{story}");
+        let full = lab.full_within(RECOVERY_TIMEOUT.saturating_sub(healing.elapsed()));
+        assert!(
+            full.is_some(),
+            "no full connectivity within {RECOVERY_TIMEOUT:?} of clearing the faults\n{story}"
+        );
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tartan_scenarios::{Lab, policies, wait_until};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn pool(name: &str, spec: &str) -> String {
     format!("apiVersion: projectcalico.org/v3\nkind: IPPool\nmetadata: {{name: {name}}}\nspec: {{{spec}}}\n")
@@ -25,7 +25,7 @@ fn described(kind: &str, name: &str, metadata: &str) -> String {
 fn pods_keep_their_addresses_when_ip_pools_come_and_go() {
     let lab = Lab::up("t-ippools", &["--preset", "calico", "--nodes", "2", "--pods", "1"]);
     a_deleted_pool_stays_until_its_last_pod(&lab);
-    a_disabled_pool_is_left_one_pod_after_the_other(&lab);
+    a_disabled_pool_keeps_its_pods_and_gets_no_new_ones(&lab);
     a_namespace_has_a_pool_of_its_own(&lab);
 }
 
@@ -35,7 +35,7 @@ fn a_deleted_pool_stays_until_its_last_pod(lab: &Lab) {
         lab.lab(&["pod", "add", pod, "--node", node]).ok();
         assert!(lab.addresses(&format!("default/{pod}"))[0].to_string().starts_with("10.7."));
     }
-    assert!(lab.full_within(SOON).is_some(), "pods of both pools do not reach each other");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "pods of both pools do not reach each other");
     let route = |to: &str| {
         let to = lab.addresses(to)[0].to_string();
         lab.on_node("n1", &["ip", "route", "get", &to])
@@ -43,24 +43,24 @@ fn a_deleted_pool_stays_until_its_last_pod(lab: &Lab) {
     assert!(route("default/a2").contains("dev tartan.1 "), "{}", route("default/a2"));
     // The encapsulation of a deleted pool no longer applies, so its pods are reached by plain routes.
     lab.verb("n2", &["delete", "ippool", "overlay"]).ok();
-    wait_until("all pods are reached by plain routes", SOON, || {
+    wait_until("all pods are reached by plain routes", WAIT_TIMEOUT, || {
         ["default/p2", "default/a2"].iter().all(|pod| route(pod).contains("dev eth0 "))
     });
-    assert!(lab.full_within(SOON).is_some(), "pods of the deleted pool are cut off");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "pods of the deleted pool are cut off");
     for (pod, node) in [("a1", "n1"), ("a2", "n2")] {
         lab.lab(&["pod", "rm", pod]).ok();
         let is_back = || !lab.blocks("n1", node).iter().any(|block| block.starts_with("10.7."));
-        wait_until("the node's block is released with its last pod", SOON, is_back);
+        wait_until("the node's block is released with its last pod", WAIT_TIMEOUT, is_back);
     }
 }
 
 /// Disables the pool that the lab started with. New pods must use another pool, and existing pods must keep working.
-fn a_disabled_pool_is_left_one_pod_after_the_other(lab: &Lab) {
+fn a_disabled_pool_keeps_its_pods_and_gets_no_new_ones(lab: &Lab) {
     let pools = [pool("old", "cidr: 10.244.0.0/16, disabled: true"), pool("new", "cidr: 10.8.0.0/16")];
     policies::apply(lab, &pools.join("---\n"));
     lab.lab(&["pod", "add", "late", "--node", "n1"]).ok();
     assert!(lab.addresses("default/late")[0].to_string().starts_with("10.8."));
-    assert!(lab.full_within(SOON).is_some(), "pods of the disabled pool are cut off");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "pods of the disabled pool are cut off");
 }
 
 fn a_namespace_has_a_pool_of_its_own(lab: &Lab) {
@@ -75,14 +75,14 @@ fn a_namespace_has_a_pool_of_its_own(lab: &Lab) {
         lab.lab(&["pod", "add", pod, "--node", node]).ok();
         assert!(lab.addresses(&format!("default/{pod}"))[0].to_string().starts_with(address));
     }
-    assert!(lab.full_within(SOON).is_some(), "pods of the namespace's pool are cut off");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "pods of the namespace's pool are cut off");
     lab.lab(&["pod", "rm", "team"]).ok();
     let is_back = || !lab.blocks("n1", "n1").iter().any(|block| block.starts_with("10.9."));
-    wait_until("the block is released with its last pod", SOON, is_back);
+    wait_until("the block is released with its last pod", WAIT_TIMEOUT, is_back);
 }
 
 #[test]
-fn a_released_address_rests() {
+fn a_released_address_is_not_reused_during_the_cooldown() {
     let lab = Lab::up("t-ippools-rest", &["--preset", "calico", "--nodes", "1", "--pods", "0"]);
     let rules = "apiVersion: projectcalico.org/v3\nkind: IPAMConfiguration\nmetadata: {name: default}\n\
                  spec: {ipCooldownSeconds: 10}\n";
@@ -93,7 +93,7 @@ fn a_released_address_rests() {
     lab.lab(&["pod", "rm", "a"]).ok();
     lab.lab(&["pod", "add", "b", "--node", "n1"]).ok();
     assert_ne!(lab.addresses("default/b"), address);
-    wait_until("the first address is free again", SOON, || {
+    wait_until("the first address is free again", WAIT_TIMEOUT, || {
         let rows = lab.ask("n1", &["ipam"]);
         rows.as_array().unwrap().iter().filter(|row| row["used"] == 1).count() == 1
     });

@@ -35,12 +35,12 @@ use tartan_scenarios::{Echo, Probe, inside, programs, run_command, wait_until};
 use tartan_vm::test_on_each_release;
 
 /// Time limit for each virtual machine. The machines run in parallel.
-const LIMIT: Duration = Duration::from_secs(230);
-const PATIENCE: Duration = Duration::from_secs(10);
+const VM_TIMEOUT: Duration = Duration::from_secs(230);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const PORT: u16 = 8472;
 const VNI: u32 = 7;
 /// Interval between probe packets.
-const BEAT: Duration = Duration::from_millis(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// A payload that must never be visible on the wire while encryption is on.
 const SECRET: &[u8] = b"nobody on the wire may read this";
 
@@ -69,7 +69,7 @@ const OVERLAYS: [Overlay; 2] = [
 
 #[test]
 fn vxlan_is_encrypted_on_debians_kernels() {
-    let outcome = test_on_each_release("inside_a_virtual_machine", &[programs()], &[], LIMIT);
+    let outcome = test_on_each_release("inside_a_virtual_machine", &[programs()], &[], VM_TIMEOUT);
     outcome.unwrap_or_else(|error| panic!("{error:#}"));
 }
 
@@ -112,7 +112,7 @@ impl Node {
     /// Sets the desired rows, and waits until the kernel has them.
     fn want(&mut self, what: &'static str, wanted: Vec<Row>) {
         self.rows.set_desired(&what, wanted);
-        wait_until("the kernel has the desired rows", PATIENCE, || {
+        wait_until("the kernel has the desired rows", WAIT_TIMEOUT, || {
             self.reconcile();
             !self.rows.is_stale() && !self.rows.has_failed() && self.rows.all_out_of_sync().next().is_none()
         });
@@ -256,7 +256,8 @@ struct Probes(Vec<Probe>);
 
 impl Probes {
     fn start(nodes: &[Node; 2]) -> Probes {
-        let start = |overlay: &Overlay| Probe::start(&nodes[0].path(), ip(overlay.addresses[1]), BEAT);
+        let start =
+            |overlay: &Overlay| Probe::start(&nodes[0].path(), ip(overlay.addresses[1]), PROBE_INTERVAL);
         Probes(OVERLAYS.iter().map(start).collect())
     }
 
@@ -270,7 +271,7 @@ impl Probes {
 }
 
 /// Sends [`SECRET`] over each address family, and returns how many of the datagrams arrive.
-fn tell(nodes: &[Node; 2]) -> usize {
+fn send_secret(nodes: &[Node; 2]) -> usize {
     let tell_over = |overlay: &Overlay| {
         let [from, to] = overlay.addresses.map(ip);
         let receiver = inside(&nodes[1].path(), || UdpSocket::bind((to, 81))).unwrap();
@@ -286,12 +287,12 @@ fn tell(nodes: &[Node; 2]) -> usize {
 /// A packet capture on a node's uplink.
 struct Wire {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Heard>,
+    thread: JoinHandle<PacketCounts>,
 }
 
 /// Counts of the packets captured on the uplink.
 #[derive(Debug, Default)]
-struct Heard {
+struct PacketCounts {
     /// Number of ESP packets.
     encrypted: usize,
     /// Number of packets that contain [`SECRET`] in plaintext.
@@ -304,7 +305,7 @@ impl Wire {
         let stop = Arc::new(AtomicBool::new(false));
         let stops = stop.clone();
         let listen = move || {
-            let mut heard = Heard::default();
+            let mut heard = PacketCounts::default();
             loop {
                 let is_last = stops.load(Ordering::Relaxed);
                 match socket.receive(Duration::from_millis(20)).unwrap() {
@@ -321,7 +322,7 @@ impl Wire {
     }
 
     /// Stops the capture as soon as the link is idle, and returns the counts.
-    fn end(self) -> Heard {
+    fn end(self) -> PacketCounts {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
     }
@@ -347,7 +348,7 @@ fn inside_a_virtual_machine() {
     }
     let _echoes = OVERLAYS.each_ref().map(|overlay| Echo::start(&nodes[1].path(), ip(overlay.addresses[1])));
     let wire = Wire::listen(&nodes[0]);
-    wait_until("plain packets pass", PATIENCE, || tell(&nodes) == 2);
+    wait_until("plain packets pass", WAIT_TIMEOUT, || send_secret(&nodes) == 2);
     let heard = wire.end();
     assert!(heard.told >= 2 && heard.encrypted == 0, "{heard:?}");
     step("packets are plain");
@@ -367,7 +368,7 @@ fn inside_a_virtual_machine() {
     }
 
     let wire = Wire::listen(&nodes[0]);
-    assert_eq!(tell(&nodes), 2);
+    assert_eq!(send_secret(&nodes), 2);
     let [from, to] = [&nodes[0], &nodes[1]].map(Node::path);
     let streams = OVERLAYS.each_ref().map(|overlay| {
         let stream = Stream::start(Kind::Ask, &from, &to, ip(overlay.addresses[1]), 82);
@@ -377,18 +378,18 @@ fn inside_a_virtual_machine() {
     step("streams pass");
     // No plaintext is sent, even while no agent is running to restore the IPsec policies.
     nodes[0].ip("xfrm policy flush");
-    assert_eq!(tell(&nodes), 0);
+    assert_eq!(send_secret(&nodes), 0);
     step("without policies packets are dropped");
     nodes[0].want_keys();
-    assert_eq!(tell(&nodes), 2);
+    assert_eq!(send_secret(&nodes), 2);
     nodes[0].ip("xfrm state flush");
-    assert_eq!(tell(&nodes), 0);
-    wait_until("the flush is noticed", PATIENCE, || {
+    assert_eq!(send_secret(&nodes), 0);
+    wait_until("the flush is noticed", WAIT_TIMEOUT, || {
         nodes[0].reconcile();
         nodes[0].lacks_keys()
     });
     renew(&mut nodes, 5000, begin.elapsed());
-    assert_eq!(tell(&nodes), 2);
+    assert_eq!(send_secret(&nodes), 2);
     assert!(streams.iter().all(Stream::lives));
     drop(streams);
     let heard = wire.end();

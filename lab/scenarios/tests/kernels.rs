@@ -23,12 +23,13 @@ use tartan_scenarios::{Lab, inside, programs, wait_until};
 use tartan_vm::test_on_each_release;
 
 /// Time limit for each virtual machine. The machines run in parallel.
-const LIMIT: Duration = Duration::from_secs(280);
-const PATIENCE: Duration = Duration::from_secs(10);
+const VM_TIMEOUT: Duration = Duration::from_secs(280);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
 fn a_lab_works_on_debians_kernels() {
-    let outcome = test_on_each_release("inside_a_virtual_machine", &[programs()], &["br_netfilter"], LIMIT);
+    let outcome =
+        test_on_each_release("inside_a_virtual_machine", &[programs()], &["br_netfilter"], VM_TIMEOUT);
     outcome.unwrap_or_else(|error| panic!("{error:#}"));
 }
 
@@ -54,7 +55,7 @@ fn inside_a_virtual_machine() {
     let lab = Lab::up("vm", &options.split(' ').collect::<Vec<_>>());
     step("the lab is up");
     add_pods(&lab, &["web@n1", "friend@n2", "foe@n2"]);
-    assert!(lab.full_within(PATIENCE).is_some(), "{}", lab.status("n1"));
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "{}", lab.status("n1"));
     let guards = lab.ask("n1", &["status"])["guards"].clone();
     assert_eq!(guards, if has_programs() { "programs" } else { "rules" });
     step("the matrix is full");
@@ -82,7 +83,7 @@ fn inside_a_virtual_machine() {
     let forged = "ip address add 10.244.99.99/32 dev eth0; ! ping -n -q -c1 -W1 -I 10.244.99.99 ";
     lab.in_pod("friend", &["sh", "-c", &format!("{forged}{}", web[0])]);
     let denied = || lab.ask("n2", &["denied"]).to_string().contains(r#""reason":"ipv4""#);
-    wait_until("the forgery is counted", PATIENCE, denied);
+    wait_until("the forgery is counted", WAIT_TIMEOUT, denied);
     step("a forgery was denied");
     // Policies keep working while an agent is down, and are restored after another program has flushed the ruleset.
     lab.end_agent("n2", Signal::SIGKILL);
@@ -93,7 +94,7 @@ fn inside_a_virtual_machine() {
         // The flush may fail, because newer kernels let only the owning process change Tartan's tables.
         lab.lab(&["node", "exec", node, "--", "nft", "flush", "ruleset"]);
     }
-    wait_until("the rules are back", PATIENCE, || verdicts() == [2, 0]);
+    wait_until("the rules are back", WAIT_TIMEOUT, || verdicts() == [2, 0]);
     step("flushed rules are back");
     lab.wait_until_healthy(&["n1", "n2"]);
     allows_by_name(&lab);
@@ -107,7 +108,8 @@ fn allows_by_name(lab: &Lab) {
     apply(lab, &only_names("web", &["*.allowed.test"]).to_string());
     let web = lab.netns("default_web");
     for (name, is_allowed) in [("h1.allowed.test", true), ("h2.other.test", false)] {
-        let addresses = inside(&web, || Stub::udp(RESOLVER, PATIENCE).resolve(name, Family::Ipv4)).unwrap();
+        let addresses =
+            inside(&web, || Stub::udp(RESOLVER, WAIT_TIMEOUT).resolve(name, Family::Ipv4)).unwrap();
         assert_eq!(connects(&web, addresses[0]), is_allowed, "{name}: {}", lab.status("n1"));
     }
 }

@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 
 use tartan_scenarios::{Capture, Lab, holds_within, inside, wait_until};
 
-const SOON: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asserts that every agent is healthy, sees all its peers, and has no pending changes.
 fn assert_at_rest(lab: &Lab, nodes: usize) {
     for n in 1..=nodes {
         let node = format!("n{n}");
         // Peers are probed once a second.
-        holds_within(SOON, || {
+        holds_within(WAIT_TIMEOUT, || {
             let status = lab.status(&node);
             status["healthy"] == true && status["peers"]["up"] == nodes - 1
         });
@@ -104,7 +104,7 @@ fn the_wire_carries_vxlan_only() {
     let [from, to] = ["default/p1", "default/p2"].map(|pod| lab.addresses(pod)[0].to_string());
     lab.in_pod("p1", &["ping", "-n", "-q", "-c1", "-W5", &to]);
     let last = format!("{to} > {from}: ICMP echo reply");
-    wait_until("the last packet is seen", SOON, || capture.text().contains(&last));
+    wait_until("the last packet is seen", WAIT_TIMEOUT, || capture.text().contains(&last));
     let text = capture.text();
     // tcpdump prints an encapsulated packet on a separate line without a timestamp.
     let outer: Vec<&str> =
@@ -137,7 +137,7 @@ fn the_pods_mtu_follows_the_underlay() {
 /// If another process has the VXLAN port, the kernel creates the device but refuses to set it up. The agent removes the device
 /// after each attempt.
 #[test]
-fn a_port_that_somebody_else_has_is_told_and_waited_for() {
+fn vxlan_port_in_use_is_reported_and_retried() {
     let lab = Lab::up("t-overlay", &["--nodes", "2", "--pods", "1"]);
     let node = lab.netns("n1");
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
@@ -145,7 +145,7 @@ fn a_port_that_somebody_else_has_is_told_and_waited_for() {
     let theirs = inside(&node, || UdpSocket::bind("0.0.0.0:8472")).expect("the port");
     lab.lab(&["fault", "rm", "kill", "n1"]).ok();
     let told = || lab.verb("n1", &["status", "-o", "json"]);
-    wait_until("the status reports the link", SOON, || told().stdout.contains("link tartan.1"));
+    wait_until("the status reports the link", WAIT_TIMEOUT, || told().stdout.contains("link tartan.1"));
     // Link indexes in a namespace are sequential, so they reveal how many links the agent created. This closure creates a veth
     // pair and returns the higher of its two indexes.
     let next_index = || {
@@ -160,7 +160,7 @@ fn a_port_that_somebody_else_has_is_told_and_waited_for() {
     assert!((1..=6).contains(&tries), "tried {tries} times in 3 s: {:?}", told());
     assert_eq!(told().code, 1);
     drop(theirs);
-    wait_until("the link is created", SOON, || told().code == 0);
+    wait_until("the link is created", WAIT_TIMEOUT, || told().code == 0);
     lab.assert_full(2, &[]);
     assert_at_rest(&lab, 2);
 }

@@ -19,13 +19,13 @@ use tartan_kernel::{Rtnl, netns};
 use tartan_scenarios::{Lab, Probe, figures, holds_within, inside, programs, run_command, wait_until};
 
 /// A generous timeout for changes that should happen immediately.
-const SOON: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node's health may take to reach another node. An agent publishes a change up to 3.5 s after it happens.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before an agent retries a failed step.
 const RETRY: Duration = Duration::from_secs(1);
 /// Number of attempts to observe a repair within `RETRY`. On a busy machine, the observation itself may take longer.
-const LOOKS: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 /// Number of nftables rules in each of two nested chains. A packet traverses the square of this number, which takes about 2 ms.
 const RULES: usize = 500;
 const IPV4_POOL: &str = "pools: [{cidr: 10.244.0.0/16}]";
@@ -67,7 +67,7 @@ fn assert_at_rest(lab: &Lab, nodes: usize) {
     for n in 1..=nodes {
         let node = format!("n{n}");
         // Peers are probed once a second.
-        holds_within(SOON, || {
+        holds_within(WAIT_TIMEOUT, || {
             let status = lab.status(&node);
             status["healthy"] == true && status["peers"]["up"] == nodes - 1
         });
@@ -152,7 +152,7 @@ fn host_gateway_dual_over_ipv6_routed() {
 
 /// Three nodes on two links: n1 and n3 share one link, and n2 is alone on the other.
 #[test]
-fn where_no_allowed_path_works_it_is_said() {
+fn peer_without_a_working_path_is_reported() {
     let lab = Lab::up(
         "t-paths",
         &[&["--nodes", "3", "--links", "2", "--pods", "0"][..], &set("paths=[direct, vxlan]")].concat(),
@@ -187,7 +187,7 @@ fn where_no_allowed_path_works_it_is_said() {
     // On an IPv4-only underlay, the pods' IPv6 traffic can only use the tunnel.
     let dual = |paths: &str| format!("{{{POOLS}, paths: [{paths}]}}");
     lab.apply("default", &dual("direct, vxlan")).ok();
-    wait_until("both families have a path", SOON, || {
+    wait_until("both families have a path", WAIT_TIMEOUT, || {
         let told = lab.verb("n1", &["check", "connectivity", "n3", "-o", "json"]);
         told.code == 0 && told.json().as_array().map(Vec::len) == Some(2)
     });
@@ -252,7 +252,7 @@ fn a_node_moves(lab: &Lab) {
     let moved = "ip address del 172.30.0.3/16 dev eth0 && ip address add 172.29.0.3/16 dev eth0 && ip route add default via 172.29.255.254";
     let start = Instant::now();
     lab.on_node("n3", &["sh", "-c", moved]);
-    wait_until("the paths are updated", SOON, || {
+    wait_until("the paths are updated", WAIT_TIMEOUT, || {
         routes(lab, "n1").iter().all(|route| route.contains("dev tartan.1"))
             && ["n2", "n3", "n4"]
                 .iter()
@@ -333,7 +333,7 @@ fn paths_change_where_reverse_paths_are_filtered() {
 /// A packet that was routed before a path change still needs the tunnel afterwards. The test adds slow nftables rules, which
 /// delay packets between routing and transmission by a few milliseconds.
 #[test]
-fn packets_on_their_way_outlive_their_path() {
+fn packets_in_flight_survive_a_path_change() {
     let args = ["--nodes", "2", "--pods", "1", "--family", "dual", "--underlay", "ipv6"];
     let lab = Lab::up("t-paths", &args);
     for node in ["n1", "n2"] {
@@ -387,7 +387,7 @@ fn own_addresses_on_the_loopback_interface() {
     {
         let start = Instant::now();
         lab.on_node("n1", &["sh", "-c", damage]);
-        wait_until(damage, SOON, || are_on("lo"));
+        wait_until(damage, WAIT_TIMEOUT, || are_on("lo"));
         eprintln!("repaired after {:?}: {damage}", start.elapsed());
         lab.assert_full(2, &["--family", "ipv4"]);
         lab.assert_full(2, &["--family", "ipv6"]);
@@ -402,20 +402,22 @@ fn own_addresses_on_the_loopback_interface() {
         lab.on_node("n1", &["sh", "-c", &taken]);
         let start = Instant::now();
         lab.lab(&["fault", "rm", "stop", "n1"]).ok();
-        wait_until("the agent reports the conflict", SOON, || {
+        wait_until("the agent reports the conflict", WAIT_TIMEOUT, || {
             lab.verb("n1", &["status", "-o", "json"]).stdout.contains(&format!("address {own} dev lo"))
         });
         lab.on_node("n1", &["ip", "address", "del", other, "dev", "lo"]);
         let own: IpAddr = own.split('/').next().unwrap().parse().unwrap();
         let peer = to.iter().find(|to| to.is_ipv4() == own.is_ipv4()).unwrap();
-        wait_until("the node's address is the source", SOON, || source(&lab, "n1", *peer) == Some(own));
+        wait_until("the node's address is the source", WAIT_TIMEOUT, || {
+            source(&lab, "n1", *peer) == Some(own)
+        });
         let took = start.elapsed();
-        wait_until("everything is back", SOON, || are_on("lo"));
+        wait_until("everything is back", WAIT_TIMEOUT, || are_on("lo"));
         assert_at_rest(&lab, 2);
         took < RETRY
     };
     for (own, other) in [(&ipv4, &ipv4), (&ipv6, &theirs)] {
-        assert!((0..LOOKS).any(|_| needs_no_retry(own, other)), "{own}");
+        assert!((0..MAX_ATTEMPTS).any(|_| needs_no_retry(own, other)), "{own}");
     }
 
     // The addresses move to the bridge when pods need one, and back to `lo`. They also move to `lo` from a bridge that an older
@@ -424,7 +426,7 @@ fn own_addresses_on_the_loopback_interface() {
     let probes: Vec<Probe> = to.iter().map(|to| Probe::start(&from, *to, Duration::from_millis(1))).collect();
     for (attachment, link) in [("bridge", "tartan0"), ("routed", "lo")] {
         lab.apply("default", &format!("{{{POOLS}, paths: [direct], attachment: {attachment}}}")).ok();
-        wait_until("the addresses have moved", SOON, || are_on(link));
+        wait_until("the addresses have moved", WAIT_TIMEOUT, || are_on(link));
     }
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     let as_before = format!(
@@ -433,8 +435,8 @@ fn own_addresses_on_the_loopback_interface() {
     );
     lab.on_node("n1", &["sh", "-c", &as_before]);
     lab.lab(&["fault", "rm", "kill", "n1"]).ok();
-    wait_until("the addresses have moved", SOON, || are_on("lo"));
-    wait_until("the bridge is gone", SOON, || {
+    wait_until("the addresses have moved", WAIT_TIMEOUT, || are_on("lo"));
+    wait_until("the bridge is gone", WAIT_TIMEOUT, || {
         lab.on_node("n1", &["ip", "-o", "link", "show", "type", "bridge"]).is_empty()
     });
     for probe in probes {
@@ -464,7 +466,7 @@ fn own_addresses_on_an_older_kernel() {
             let mut start = Command::new(if older { "setarch" } else { "env" });
             start.args(older.then_some("--uname-2.6")).arg(programs().join("tartan"));
             run_command(start.args(["lab", "--name", lab.name(), "fault", "rm", "kill", node])).ok();
-            wait_until("the addresses have moved", SOON, || holders(node) == [link, link]);
+            wait_until("the addresses have moved", WAIT_TIMEOUT, || holders(node) == [link, link]);
         }
         lab.assert_full(4, &["--family", "ipv4"]);
         lab.assert_full(4, &["--family", "ipv6"]);
@@ -484,20 +486,20 @@ fn direct_routes_come_back() {
     let back = |lab: &Lab| routes(lab, "n1") == before;
     let start = Instant::now();
     lab.on_node("n1", &["sh", "-c", "ip -4 route flush proto 116; ip -6 route flush proto 116"]);
-    wait_until("deleted routes come back", SOON, || back(&lab));
+    wait_until("deleted routes come back", WAIT_TIMEOUT, || back(&lab));
     eprintln!("deleted routes are back after {:?}", start.elapsed());
     lab.assert_full(2, &["--family", "ipv6"]);
     // Setting the uplink down also removes its IPv6 addresses.
     lab.on_node("n1", &["ip", "link", "set", "eth0", "down"]);
-    wait_until("the routes go", SOON, || routes(&lab, "n1").is_empty());
-    wait_until("the uplink is reported as down", SOON, || {
+    wait_until("the routes go", WAIT_TIMEOUT, || routes(&lab, "n1").is_empty());
+    wait_until("the uplink is reported as down", WAIT_TIMEOUT, || {
         let status = lab.verb("n1", &["status", "-o", "json"]);
         status.code == 1 && status.stdout.contains("interface eth0 is down")
     });
     let up = "ip link set eth0 up && ip address add fd00:30::1/64 dev eth0 nodad && ip -6 route add default via fd00:30::ffff:ffff:ffff:fffe";
     let start = Instant::now();
     lab.on_node("n1", &["sh", "-c", up]);
-    wait_until("the routes come back with the uplink", SOON, || back(&lab));
+    wait_until("the routes come back with the uplink", WAIT_TIMEOUT, || back(&lab));
     eprintln!("routes are back with the uplink after {:?}", start.elapsed());
     lab.assert_full(2, &["--family", "ipv4"]);
     lab.assert_full(2, &["--family", "ipv6"]);
@@ -518,7 +520,7 @@ fn direct_routes_come_back() {
     let cleared = lab.lab(&["node", "exec", "n1", "--", "true"]);
     assert_eq!(cleared.code, 0);
     lab.lab(&["fault", "rm", "stop", "n1"]).ok();
-    wait_until("the conflict is reported", SOON, || {
+    wait_until("the conflict is reported", WAIT_TIMEOUT, || {
         lab.verb("n1", &["status", "-o", "json"]).stdout.contains(&format!("route {dst} via"))
     });
     let foreign = lab.on_node("n1", &["ip", "route", "show", dst]);
@@ -526,7 +528,7 @@ fn direct_routes_come_back() {
 }
 
 #[test]
-fn the_uplink_is_chosen_by_every_way_to_name_it() {
+fn every_form_of_the_interface_setting_selects_the_uplink() {
     let lab = Lab::up("t-paths", &["--nodes", "2", "--pods", "1"]);
     // Add a second interface, which the default route does not use.
     for command in [
@@ -556,9 +558,9 @@ fn the_uplink_is_chosen_by_every_way_to_name_it() {
         ("can-reach=fd00:77::77", "eth0"),
     ] {
         lab.configure("n1", &format!("interface = {way:?}"));
-        wait_until(way, SOON, || uplink(&lab) == expected);
+        wait_until(way, WAIT_TIMEOUT, || uplink(&lab) == expected);
     }
-    assert!(lab.full_within(SOON).is_some(), "pods must be reachable with the last setting");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "pods must be reachable with the last setting");
     // If no interface matches, the status reports the setting.
     for (way, named) in [
         ("nope", "there is no interface nope"),
@@ -567,18 +569,20 @@ fn the_uplink_is_chosen_by_every_way_to_name_it() {
         ("can-reach=172.30.0.1", "172.30.0.1 is this node's own address"),
     ] {
         lab.configure("n1", &format!("interface = {way:?}"));
-        wait_until(way, SOON, || lab.verb("n1", &["status", "-o", "json"]).stdout.contains(named));
+        wait_until(way, WAIT_TIMEOUT, || lab.verb("n1", &["status", "-o", "json"]).stdout.contains(named));
     }
     // Change the route to the `can-reach` address while the agent runs. The node keeps its ID and blocks, and the peer switches
     // to the new address.
     lab.configure("n1", "interface = \"can-reach=203.0.113.9\"");
-    wait_until("the uplink is eth0", SOON, || uplink(&lab) == "eth0");
+    wait_until("the uplink is eth0", WAIT_TIMEOUT, || uplink(&lab) == "eth0");
     let before = (lab.ask("n1", &["status"])["id"].clone(), peer(&lab, "n2", "n1")["blocks"].clone());
     lab.on_node("n1", &["ip", "route", "add", "203.0.113.0/24", "dev", "eth9"]);
-    wait_until("the uplink follows the route", SOON, || uplink(&lab) == "eth9");
-    wait_until("the peer uses the new address", SOON, || peer(&lab, "n2", "n1")["address"] == "198.51.100.1");
+    wait_until("the uplink follows the route", WAIT_TIMEOUT, || uplink(&lab) == "eth9");
+    wait_until("the peer uses the new address", WAIT_TIMEOUT, || {
+        peer(&lab, "n2", "n1")["address"] == "198.51.100.1"
+    });
     lab.on_node("n1", &["ip", "route", "del", "203.0.113.0/24", "dev", "eth9"]);
-    wait_until("the uplink is eth0 again", SOON, || {
+    wait_until("the uplink is eth0 again", WAIT_TIMEOUT, || {
         uplink(&lab) == "eth0" && peer(&lab, "n2", "n1")["address"] == "172.30.0.1"
     });
     let after = (lab.ask("n1", &["status"])["id"].clone(), peer(&lab, "n2", "n1")["blocks"].clone());
@@ -587,7 +591,9 @@ fn the_uplink_is_chosen_by_every_way_to_name_it() {
     // Configure the second of two addresses in one subnet, which the agent never selects by default.
     lab.on_node("n1", &["ip", "address", "add", "172.30.0.99/16", "dev", "eth0"]);
     lab.configure("n1", "address = \"172.30.0.99\"");
-    wait_until("the peer uses the second address", SOON, || peer(&lab, "n2", "n1")["address"] == "172.30.0.99");
+    wait_until("the peer uses the second address", WAIT_TIMEOUT, || {
+        peer(&lab, "n2", "n1")["address"] == "172.30.0.99"
+    });
     lab.assert_full(2, &[]);
 }
 
@@ -596,7 +602,7 @@ fn a_node_behind_nat_is_reached_by_its_public_address() {
     let lab = Lab::up("t-paths", &["--nodes", "3", "--pods", "1"]);
     lab.put_behind_nat("n3", "172.30.9.9");
     lab.configure("n3", "public_address = \"172.30.9.9\"");
-    wait_until("the peers know the public address", SOON, || {
+    wait_until("the peers know the public address", WAIT_TIMEOUT, || {
         ["n1", "n2"].iter().all(|node| peer(&lab, node, "n3")["address"] == "172.30.9.9")
     });
     assert_eq!(lab.ask("n3", &["status"])["uplink"]["addresses"], serde_json::json!(["10.77.0.2/24"]));
@@ -607,7 +613,7 @@ fn a_node_behind_nat_is_reached_by_its_public_address() {
     assert!(fdb.contains("dst 172.30.9.9") && !fdb.contains("10.77.0.2"), "{fdb}");
     // Give a second node the same public address.
     lab.configure("n2", "public_address = \"172.30.9.9\"");
-    wait_until("the conflict is reported", SOON, || {
+    wait_until("the conflict is reported", WAIT_TIMEOUT, || {
         peer(&lab, "n1", "n3")["blocked"]
             .to_string()
             .contains("n3 and n2 both have the public address 172.30.9.9")

@@ -54,7 +54,7 @@ fn a_pod_whose_namespace_vanished_can_be_deleted() {
 }
 
 #[test]
-fn an_add_that_fails_takes_everything_back() {
+fn failed_add_is_rolled_back() {
     let lab = Lab::up("t-plugin", &["--nodes", "1", "--pods", "0", "--set", "attachment=routed"]);
     let before = state(&lab);
     let container = Container::make(&lab, "n1", 1);
@@ -106,7 +106,7 @@ fn the_same_container_twice_at_once_is_added_once() {
 }
 
 #[test]
-fn status_tells_whether_an_add_could_be_served() {
+fn status_reports_whether_an_add_could_be_served() {
     let lab = Lab::up("t-plugin", &["--nodes", "1", "--pods", "0"]);
     let container = Container::make(&lab, "n1", 1);
     let (run, _) = container.call("STATUS");

@@ -19,9 +19,9 @@ use serde_json::{Value, json};
 use tartan_scenarios::{Lab, figures, holds_within, inside, policies, programs, wait_until};
 
 /// Timeout for a denial to be reported. The target is 0.1 s, but the machine may be busy.
-const TOLD: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Target time until `tartan denied -f` shows a new denial.
-const SHOWN: Duration = Duration::from_secs(4);
+const FOLLOW_TARGET: Duration = Duration::from_secs(4);
 
 /// Policies that deny all ingress to `db` on n1, and all egress from `caller` on n2 except to port 53.
 const POLICIES: &str = "\
@@ -92,7 +92,9 @@ impl Stage {
             };
             self.rows(node).into_iter().find(is_it)
         };
-        wait_until(&format!("{from} -> {to} {protocol} {port:?} is reported"), TOLD, || find().is_some());
+        wait_until(&format!("{from} -> {to} {protocol} {port:?} is reported"), REPORT_TIMEOUT, || {
+            find().is_some()
+        });
         find().expect("a row")
     }
 
@@ -114,17 +116,17 @@ impl Stage {
     }
 }
 
-fn scene(attachment: &str) {
+fn check_denials(attachment: &str) {
     let stage = Stage::set(attachment);
     let Stage { lab, db, p2 } = &stage;
     for to in db {
-        wait_until(&format!("{to} answers"), TOLD, || {
+        wait_until(&format!("{to} answers"), REPORT_TIMEOUT, || {
             ["p1", "p2"].iter().all(|pod| stage.connects(pod, *to, 80))
         });
     }
     assert_eq!((stage.rows("n1"), stage.rows("n2")), (vec![], vec![]), "nothing must be denied yet");
     // Wait for stale warnings to clear: the health that n2 published during its startup may still be the latest.
-    holds_within(TOLD, || lab.status("n1")["warnings"] == json!([]));
+    holds_within(REPORT_TIMEOUT, || lab.status("n1")["warnings"] == json!([]));
     let status = lab.ask("n1", &["status"]);
     assert_eq!((&status["healthy"], &status["warnings"]), (&json!(true), &json!([])), "{status}");
 
@@ -173,13 +175,13 @@ fn scene(attachment: &str) {
     let line = format!("default/db ({})", db[0]);
     assert!(text.contains(&line) && text.contains("NetworkPolicy default/closed, by default"), "{text}");
 
-    follows(&stage);
-    floods(&stage);
-    rests(lab);
+    check_follow_mode(&stage);
+    check_port_scan(&stage);
+    check_idle_cpu(lab);
 }
 
 /// Checks that `tartan denied -f` shows a new denial.
-fn follows(stage: &Stage) {
+fn check_follow_mode(stage: &Stage) {
     let mut command = Command::new(programs().join("tartan"));
     command.args(["--lab", stage.lab.name(), "--node", "n1", "denied", "-f"]).stdout(Stdio::piped());
     let mut follower = command.spawn().expect("tartan");
@@ -196,7 +198,7 @@ fn follows(stage: &Stage) {
     let early = shown.recv_timeout(Duration::from_millis(1500));
     let start = Instant::now();
     stage.send("p1", stage.db[0], [4242].into_iter());
-    let line = shown.recv_timeout(TOLD + SHOWN);
+    let line = shown.recv_timeout(REPORT_TIMEOUT + FOLLOW_TARGET);
     let took = start.elapsed();
     follower.kill().expect("to kill the follower");
     follower.wait().expect("the follower's exit");
@@ -204,11 +206,11 @@ fn follows(stage: &Stage) {
     assert!(early.is_err(), "{early:?}");
     let line = line.expect("a line");
     assert!(line.contains("default/p1") && line.contains("udp 4242"), "{line}");
-    figures::promised("a refusal is shown to somebody who looks", took, SHOWN);
+    figures::promised("a refusal is shown to somebody who looks", took, FOLLOW_TARGET);
 }
 
 /// Checks that a port scan from one pod does not evict the rows of other pods.
-fn floods(stage: &Stage) {
+fn check_port_scan(stage: &Stage) {
     assert!(!stage.connects("quiet", stage.db[0], 80));
     let before = stage.row("n1", "default/quiet", stage.db[0], "tcp", Some(80));
     for _ in 0..30 {
@@ -227,7 +229,7 @@ fn floods(stage: &Stage) {
 }
 
 /// Checks that the agent uses almost no CPU time while nothing is denied.
-fn rests(lab: &Lab) {
+fn check_idle_cpu(lab: &Lab) {
     thread::sleep(Duration::from_secs(1));
     let ticks = || {
         let stat = fs::read_to_string(format!("/proc/{}/stat", lab.agent("n1"))).expect("the agent");
@@ -249,17 +251,17 @@ fn rests(lab: &Lab) {
 }
 
 #[test]
-fn routed_pods_see_whom_policies_refuse() {
-    scene("routed");
+fn denials_of_routed_pods_are_reported() {
+    check_denials("routed");
 }
 
 #[test]
-fn bridged_pods_see_whom_policies_refuse() {
-    scene("bridge");
+fn denials_of_bridged_pods_are_reported() {
+    check_denials("bridge");
 }
 
 #[test]
-fn policies_that_stand_for_too_much_are_told() {
+fn policies_over_the_compiler_limit_are_reported() {
     let lab = Lab::up("t-policy-denied", &["--nodes", "1", "--pods", "1", "--set", "policy=true"]);
     // Each rule's port range is nested in the previous one, so the rules that apply to each port add up and exceed the
     // compiler's limit.
@@ -277,12 +279,12 @@ fn policies_that_stand_for_too_much_are_told() {
     fs::write(&file, policy.to_string()).expect("a file");
     lab.verb("n1", &["apply", "-f", file.to_str().expect("text")]).ok();
     let status = || lab.verb("n1", &["status", "-o", "json"]);
-    wait_until("the status reports the denied pod", TOLD, || {
+    wait_until("the status reports the denied pod", REPORT_TIMEOUT, || {
         let told = status();
         told.code == 1 && told.stdout.contains("pod default/p1 has all ingress or all egress denied")
     });
     lab.verb("n1", &["delete", "networkpolicy", "large"]).ok();
-    wait_until("the node is healthy again", TOLD, || status().code == 0);
+    wait_until("the node is healthy again", REPORT_TIMEOUT, || status().code == 0);
 }
 
 /// The log is meant for human readers, so it is limited to 10 lines per second, regardless of the number of connections.
@@ -299,7 +301,7 @@ fn a_rule_that_logs_writes_a_few_lines_to_the_agents_log() {
         let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
         (1000..1100_u16).for_each(|port| drop(socket.send_to(b"x", (server, port))));
     });
-    wait_until("a line is written", TOLD, || lines() > 0);
+    wait_until("a line is written", REPORT_TIMEOUT, || lines() > 0);
     thread::sleep(Duration::from_secs(1));
     // The limit is 10 lines per second, but the packets may be spread over several seconds.
     assert!(lines() <= 30, "{} lines", lines());
@@ -312,7 +314,7 @@ fn a_rule_logs_what_the_next_one_denies_also_between_nodes() {
     policies::apply(&lab, &AUDIT.replace("Allow", "Deny"));
     let server = lab.addresses("default/p2")[0];
     let socket = inside(&lab.netns("default_p1"), || UdpSocket::bind("0.0.0.0:0")).expect("a socket");
-    wait_until("the client's node writes a line", TOLD, || {
+    wait_until("the client's node writes a line", REPORT_TIMEOUT, || {
         socket.send_to(b"x", (server, 1000)).ok();
         let log = fs::read_to_string(lab.file("n1", "tartand.log")).expect("a log");
         log.contains("policy log: GlobalNetworkPolicy audit, rule 0: pod default/p1 (")

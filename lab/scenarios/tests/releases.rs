@@ -21,7 +21,7 @@ use tartan_scenarios::{
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the `tartan` CLI of the release in `folder` against the lab, and asserts that it succeeds.
 #[track_caller]
@@ -47,7 +47,7 @@ fn exercise(lab: &Lab, folder: &Path, node: &str, round: usize) {
     }
     let pod = format!("extra-{round}");
     tartan(folder, lab, &["lab", "--name", lab.name(), "pod", "add", &pod, "--node", node]);
-    wait_until("all pods reach the new pod", PATIENCE, || lab.lab(&["matrix"]).code == 0);
+    wait_until("all pods reach the new pod", WAIT_TIMEOUT, || lab.lab(&["matrix"]).code == 0);
     tartan(folder, lab, &["lab", "--name", lab.name(), "pod", "rm", &pod]);
     // Test the current plugin with this node's agent, because an upgrade replaces the plugin before the agent.
     let container = Container::make(lab, node, round);
@@ -72,7 +72,7 @@ fn upgrade_and_downgrade(name: &str, store: &str) {
     // Wait, because the links of deleted pods are removed in a batch shortly afterwards.
     for node in NODES {
         let plan = || lab.verb(node, &["plan"]).ok().stdout;
-        wait_until(&format!("nothing is left to change on {node}"), PATIENCE, || {
+        wait_until(&format!("nothing is left to change on {node}"), WAIT_TIMEOUT, || {
             plan().contains("nothing to change")
         });
     }
@@ -109,7 +109,7 @@ fn policies_hold_while_the_table_of_24696540_is_replaced() {
     let switch_to = |folder: &Path, is_new: bool| {
         for node in ["n1", "n2"] {
             lab.restart_agent_of(folder, node);
-            wait_until("the table is replaced", PATIENCE, || {
+            wait_until("the table is replaced", WAIT_TIMEOUT, || {
                 let table = lab.lab(&["node", "exec", node, "--", "nft", "list", "ruleset"]).stdout;
                 table.contains("default/a99")
                     && table.contains("remote_ports") == is_new
@@ -138,7 +138,7 @@ fn older_agents_run_in_new_networks_of_each_preset_and_store() {
                 lab.lab(&["pod", "add", &format!("on-{node}"), "--node", node]).ok();
             }
             lab.wait_until_healthy(&NODES);
-            wait_until("all pods reach each other", PATIENCE, || lab.lab(&["matrix"]).code == 0);
+            wait_until("all pods reach each other", WAIT_TIMEOUT, || lab.lab(&["matrix"]).code == 0);
         }
     }
 }

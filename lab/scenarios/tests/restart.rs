@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tartan_scenarios::{Lab, Probe, wait_until};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
 fn killing_both_agents_ten_times_loses_no_packet() {
@@ -35,7 +35,7 @@ fn killing_both_agents_ten_times_loses_no_packet() {
 }
 
 #[test]
-fn a_restart_keeps_what_is_wanted_removes_what_is_not_and_touches_nothing_else() {
+fn restart_removes_only_tartans_stale_entries() {
     let lab = Lab::up("t-restart", &["--nodes", "2", "--pods", "1", "--set", "attachment=routed"]);
     let node = |command: &str| lab.on_node("n1", &command.split(' ').collect::<Vec<_>>());
     let before = node("ip -o link");
@@ -64,7 +64,7 @@ fn a_restart_keeps_what_is_wanted_removes_what_is_not_and_touches_nothing_else()
     assert!(!node("ip neigh").contains("10.244.99.0"));
     assert!(!node("bridge fdb").contains("02:00:00:00:00:99"));
     // Links are deleted in a batch, after a short delay.
-    wait_until("the deleted pod's link is removed", PATIENCE, || {
+    wait_until("the deleted pod's link is removed", WAIT_TIMEOUT, || {
         !node("ip -o link").contains("tt0123456789ab")
     });
     assert!(foreign());
@@ -77,7 +77,7 @@ fn a_restart_keeps_what_is_wanted_removes_what_is_not_and_touches_nothing_else()
 }
 
 #[test]
-fn a_stopped_agent_leaves_the_traffic_and_gives_back_its_name() {
+fn stopped_agent_keeps_traffic_flowing_and_releases_its_name() {
     let lab = Lab::up("t-stop", &["--nodes", "2", "--pods", "1"]);
     lab.lab(&["fault", "add", "stop", "n1"]).ok();
     lab.assert_full(2, &[]);
@@ -86,13 +86,13 @@ fn a_stopped_agent_leaves_the_traffic_and_gives_back_its_name() {
     let all = serde_json::json!({"up": 1, "total": 1});
     // Until n1 answers a probe, n2 may consider itself isolated and exit with an error, so ignore the exit code.
     let peers = || lab.status("n2")["peers"].clone();
-    wait_until("n1 answers probes", PATIENCE, || peers() == all);
+    wait_until("n1 answers probes", WAIT_TIMEOUT, || peers() == all);
     lab.lab(&["fault", "clear"]).ok();
     assert_eq!(lab.ask("n2", &["status"])["peers"]["up"], 1);
 }
 
 #[test]
-fn an_agent_that_comes_back_knows_its_pods() {
+fn restarted_agent_knows_its_pods() {
     let lab = Lab::up("t-back", &["--nodes", "1", "--pods", "2", "--family", "dual"]);
     let before = lab.ask("n1", &["endpoints"]);
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
@@ -145,7 +145,7 @@ fn apply_and_wait_returns_when_every_live_agent_has_it() {
 }
 
 #[test]
-fn entries_that_somebody_takes_out_of_the_store_come_back() {
+fn deleted_store_entries_are_restored() {
     let lab = Lab::up("t-entries", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
     // Compare only the stable fields, because a node's health changes while it starts.
     let entries = || {
@@ -157,7 +157,7 @@ fn entries_that_somebody_takes_out_of_the_store_come_back() {
             lab.ask("n2", &["ipam"])[0]["block"].clone(),
         )
     };
-    wait_until("n2 knows both blocks of n1", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
+    wait_until("n2 knows both blocks of n1", WAIT_TIMEOUT, || lab.blocks("n2", "n1").len() == 2);
     let before = entries();
     {
         use tartan_store::{Expect, Sqlite, Store};
@@ -168,6 +168,6 @@ fn entries_that_somebody_takes_out_of_the_store_come_back() {
             }
         }
     }
-    wait_until("the entries are back", PATIENCE, || entries() == before);
+    wait_until("the entries are back", WAIT_TIMEOUT, || entries() == before);
     lab.assert_full(2, &[]);
 }

@@ -18,11 +18,11 @@ use serde_json::Value;
 use tartan_docs::{blocks as examples, calls};
 use tartan_scenarios::{Echo, Lab, Probe, holds_within, inside, policies, run_command, wait_until};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The top-of-rack routers. The first is connected to the nodes' `eth0`, and the second to their `eth1`.
 const TORS: [&str; 2] = ["tor1", "tor2"];
 /// The prefixes that both top-of-rack routers announce, each with the address that both routers have in it.
-const BEHIND_BOTH: [(&str, &str); 2] =
+const SHARED_PREFIXES: [(&str, &str); 2] =
     [("198.51.100.0/24", "198.51.100.1"), ("2001:db8:100::/48", "2001:db8:100::1")];
 
 /// Adds a router, and returns the lab's JSON description of it.
@@ -87,10 +87,10 @@ fn routers_exchange_routes_with_the_nodes() {
     bird_takes_the_printed_configuration(&lab, &bird);
     frr_takes_the_printed_configuration(&lab, &frr);
     reach_each_other();
-    faults_are_between_nodes_and_routers_too(&lab, &bird);
+    faults_apply_between_nodes_and_routers(&lab, &bird);
     // The previous step has removed r1.
-    let knows = |network: &Value| lab.ask("n1", &["routes"]).to_string().contains(&behind(network));
-    wait_until("routes through the removed router are gone", SOON, || !knows(&bird["networks"][0]));
+    let knows = |network: &Value| lab.ask("n1", &["routes"]).to_string().contains(&network_prefix(network));
+    wait_until("routes through the removed router are gone", WAIT_TIMEOUT, || !knows(&bird["networks"][0]));
     assert!(knows(&frr["networks"][0]), "the other router's routes must remain");
     a_node_that_leaves_is_avoided_first(&lab);
 }
@@ -102,15 +102,15 @@ fn a_node_that_leaves_is_avoided_first(lab: &Lab) {
     assert!(!routes().contains("graceful-shutdown"), "{}", routes());
     std::thread::scope(|scope| {
         let leave = scope.spawn(|| lab.verb("n3", &["node", "leave", "--force"]).ok());
-        wait_until("FRR avoids the node", SOON, || routes().contains("graceful-shutdown"));
+        wait_until("FRR avoids the node", WAIT_TIMEOUT, || routes().contains("graceful-shutdown"));
         leave.join().unwrap();
     });
-    wait_until("the node's route is withdrawn", SOON, || !routes().contains("graceful-shutdown"));
+    wait_until("the node's route is withdrawn", WAIT_TIMEOUT, || !routes().contains("graceful-shutdown"));
     assert!(routes().contains("best #"), "the other nodes must still announce Services: {}", routes());
 }
 
 /// Returns the network prefix of a router's IPv4 address, in the form that routes use.
-fn behind(address: &Value) -> String {
+fn network_prefix(address: &Value) -> String {
     let (address, length) = address.as_str().unwrap().split_once('/').unwrap();
     format!("{}.0/{length}", address.rsplit_once('.').unwrap().0)
 }
@@ -120,7 +120,7 @@ fn assert_reached(lab: &Lab, name: &str, router: &Value) {
     // Retry, because the routing daemons install learned routes in the kernel asynchronously.
     let reaches = |from: &[&str], to: &str| {
         let ping = [from, &["--", "ping", "-c1", "-W1", to]].concat();
-        wait_until(&format!("{from:?} reaches {to}"), SOON, || lab.lab(&ping).code == 0);
+        wait_until(&format!("{from:?} reaches {to}"), WAIT_TIMEOUT, || lab.lab(&ping).code == 0);
     };
     for network in texts(&router["networks"]) {
         reaches(&["exec", "default/p1"], network.split('/').next().unwrap());
@@ -138,7 +138,7 @@ fn routers_without_a_kernel_get_every_block(lab: &Lab) {
         let text = ask(lab, "r3", "/usr/bin/gobgp", "--target unix://FILE", "gobgp.sock", &words);
         serde_json::from_str(&text).unwrap()
     };
-    wait_until("GoBGP has every block", SOON, || {
+    wait_until("GoBGP has every block", WAIT_TIMEOUT, || {
         let tables = [table("ipv4"), table("ipv6")];
         // The JSON of a path contains its next hop.
         let has =
@@ -150,7 +150,7 @@ fn routers_without_a_kernel_get_every_block(lab: &Lab) {
         // The last line may not be complete yet.
         text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     };
-    wait_until("ExaBGP was sent every block", SOON, || {
+    wait_until("ExaBGP was sent every block", WAIT_TIMEOUT, || {
         let messages = received();
         let has = |message: &Value, block: &str, by: &str| {
             let announced = &message["neighbor"]["message"]["update"]["announce"];
@@ -187,7 +187,7 @@ fn new_settings_cost_no_packet(lab: &Lab, router: &Value) {
     for settings in ["", ", maxRestartTime: 60s", ", ttlSecurity: 1", ""] {
         policies::apply(lab, &peers(settings));
     }
-    wait_until("n1 has sessions with r1 again", SOON, || {
+    wait_until("n1 has sessions with r1 again", WAIT_TIMEOUT, || {
         let rows = lab.ask("n1", &["bgp", "peers"]);
         let is_up = |row: &&Value| {
             row["state"] == "Established" && addresses.iter().any(|address| row["address"] == *address)
@@ -197,7 +197,7 @@ fn new_settings_cost_no_packet(lab: &Lab, router: &Value) {
     let file = lab.file("r1", "rejecting.yaml");
     fs::write(&file, peers(", filters: [missing]")).unwrap();
     let plan = lab.ask("n1", &["plan", "-f", file.to_str().unwrap()]);
-    let step = format!("- route {} ", behind(&router["networks"][0]));
+    let step = format!("- route {} ", network_prefix(&router["networks"][0]));
     assert!(plan["steps"].to_string().contains(&step), "{step}: {plan}");
     for number in 0..addresses.len() {
         lab.verb("n1", &["delete", "BGPPeer", &format!("r1-{number}")]).ok();
@@ -226,7 +226,7 @@ fn bird_takes_the_printed_configuration(lab: &Lab, router: &Value) {
     fs::write(&file, kept.join("\n") + "\n" + &printed(lab, "bird", router)).unwrap();
     birdc(lab, &["configure"]);
     // Expect six sessions: three nodes, with two families each.
-    wait_until("BIRD has sessions with all nodes", SOON, || {
+    wait_until("BIRD has sessions with all nodes", WAIT_TIMEOUT, || {
         let protocols = birdc(lab, &["show", "protocols"]);
         let is_up = |line: &&str| line.starts_with("tartan_") && line.contains("Established");
         protocols.lines().filter(is_up).count() == 6
@@ -243,7 +243,7 @@ fn frr_takes_the_printed_configuration(lab: &Lab, router: &Value) {
     let file = lab.file("r2", "printed.conf");
     fs::write(&file, format!("no router bgp {}\n{kept}\n{printed}", router["as"])).unwrap();
     vtysh(lab, &["-f", file.to_str().unwrap()]);
-    wait_until("FRR has sessions with all nodes", SOON, || {
+    wait_until("FRR has sessions with all nodes", WAIT_TIMEOUT, || {
         let summary = vtysh(lab, &["-c", "show bgp ipv4 unicast summary json"]);
         let summary: Value = serde_json::from_str(&summary).unwrap_or_default();
         let is_up = |peer: &&Value| peer["state"] == "Established" && peer["pfxRcd"] != 0;
@@ -252,17 +252,17 @@ fn frr_takes_the_printed_configuration(lab: &Lab, router: &Value) {
 }
 
 /// Checks that faults can be added between a node and a router. Removes r1 at the end.
-fn faults_are_between_nodes_and_routers_too(lab: &Lab, router: &Value) {
+fn faults_apply_between_nodes_and_routers(lab: &Lab, router: &Value) {
     let address = texts(&router["addresses"])[0];
     let answers = || lab.lab(&["node", "exec", "n1", "--", "ping", "-c1", "-W1", address]).code == 0;
-    wait_until("n1 reaches r1", SOON, answers);
+    wait_until("n1 reaches r1", WAIT_TIMEOUT, answers);
     lab.lab(&["fault", "add", "partition", "n1", "r1"]).ok();
     assert!(!answers());
     let unknown = lab.lab(&["fault", "add", "partition", "n1", "r9"]);
     assert!(unknown.code == 2 && unknown.stderr.contains("there are n1, n2, n3, r1, r2"), "{unknown:?}");
     assert_eq!(lab.lab(&["fault", "add", "kill", "r1"]).code, 2, "a router has no agent");
     lab.lab(&["fault", "rm", "partition", "r1", "n1"]).ok();
-    wait_until("n1 reaches r1 again", SOON, answers);
+    wait_until("n1 reaches r1 again", WAIT_TIMEOUT, answers);
     lab.lab(&["fault", "add", "loss", "n1", "r1", "10"]).ok();
     lab.lab(&["router", "rm", "r1"]).ok();
     assert_eq!(lab.lab(&["status", "-o", "json"]).ok().json()["faults"], serde_json::json!([]));
@@ -290,7 +290,7 @@ fn two_top_of_rack_routers_share_the_traffic() {
         // Retry, because routers install learned routes in the kernel asynchronously.
         match words[0] {
             "router" => drop(lab.lab(words).ok()),
-            _ => wait_until(&format!("{words:?} works"), SOON, || lab.lab(words).code == 0),
+            _ => wait_until(&format!("{words:?} works"), WAIT_TIMEOUT, || lab.lab(words).code == 0),
         }
     }
     wait_for_both_links(&lab);
@@ -303,7 +303,7 @@ fn two_top_of_rack_routers_share_the_traffic() {
     inside(&lab.netns("default_p1"), || {
         for _ in 0..64 {
             let address = "198.51.100.1:9".parse().unwrap();
-            let refusal = TcpStream::connect_timeout(&address, SOON).unwrap_err();
+            let refusal = TcpStream::connect_timeout(&address, WAIT_TIMEOUT).unwrap_err();
             assert_eq!(refusal.kind(), ErrorKind::ConnectionRefused);
         }
     });
@@ -311,16 +311,18 @@ fn two_top_of_rack_routers_share_the_traffic() {
     assert!(before[0] < after[0] && before[1] < after[1], "{before:?} {after:?}");
 
     lab.lab(&["router", "rm", "tor1"]).ok();
-    wait_until("no route uses eth0", SOON, || !routes(&lab).concat().contains("dev eth0"));
+    wait_until("no route uses eth0", WAIT_TIMEOUT, || !routes(&lab).concat().contains("dev eth0"));
     let ping = || lab.lab(&["exec", "p1", "--", "ping", "-c1", "-W1", "198.51.100.1"]);
-    wait_until("tor2 answers", SOON, || ping().code == 0);
+    wait_until("tor2 answers", WAIT_TIMEOUT, || ping().code == 0);
     assert_reaches_pod(&lab, "tor2");
 
     // Remove the last router on eth1. The sessions on eth0 must not be reset.
     let before = connections(&lab);
     lab.lab(&["router", "rm", "tor2"]).ok();
     let others = lab.ask("n1", &["nodes"]).as_array().unwrap().len() - 1;
-    wait_until("n1 has sessions only with the other nodes", SOON, || connections(&lab).len() == others);
+    wait_until("n1 has sessions only with the other nodes", WAIT_TIMEOUT, || {
+        connections(&lab).len() == others
+    });
     assert!(connections(&lab).is_subset(&before), "{before:?}");
 }
 
@@ -332,7 +334,7 @@ fn connections(lab: &Lab) -> BTreeSet<String> {
 
 /// Returns the routes of n1 to the prefixes that both top-of-rack routers announce, one per family.
 fn routes(lab: &Lab) -> [String; 2] {
-    BEHIND_BOTH.map(|(prefix, _)| {
+    SHARED_PREFIXES.map(|(prefix, _)| {
         let family = if prefix.contains(':') { "-6" } else { "-4" };
         lab.on_node("n1", &["ip", family, "route", "show", prefix])
     })
@@ -343,17 +345,17 @@ fn assert_reaches_pod(lab: &Lab, router: &str) {
     for address in lab.addresses("default/p1") {
         let address = address.to_string();
         let ping = || lab.lab(&["node", "exec", router, "--", "ping", "-c1", "-W1", &address]);
-        wait_until(&format!("{router} reaches {address}"), SOON, || ping().code == 0);
+        wait_until(&format!("{router} reaches {address}"), WAIT_TIMEOUT, || ping().code == 0);
     }
 }
 
 /// Waits until packets pass on both links, in both directions and families, and BFD is up with all peers.
 fn wait_for_both_links(lab: &Lab) {
-    wait_until("the routes to the shared prefixes use both links", SOON, || {
+    wait_until("the routes to the shared prefixes use both links", WAIT_TIMEOUT, || {
         let is_by_both = |route: &String| ["eth0", "eth1"].iter().all(|link| route.contains(link));
         routes(lab).iter().all(is_by_both)
     });
-    wait_until("BFD is up with all peers of n1", SOON, || {
+    wait_until("BFD is up with all peers of n1", WAIT_TIMEOUT, || {
         let peers = lab.ask("n1", &["bgp", "peers"]);
         peers.as_array().unwrap().iter().all(|peer| peer["bfd"] == "Up")
     });
@@ -362,7 +364,7 @@ fn wait_for_both_links(lab: &Lab) {
 
 /// Disconnects n1 from each router in turn, while streams of both families pass through each router.
 fn packets_take_the_other_link_within_a_second(lab: &Lab) {
-    let addresses: [IpAddr; 2] = BEHIND_BOTH.map(|(_, address)| address.parse().unwrap());
+    let addresses: [IpAddr; 2] = SHARED_PREFIXES.map(|(_, address)| address.parse().unwrap());
     let echoes = TORS.map(|router| addresses.map(|address| Echo::start(&lab.netns(router), address)));
     for (cut, other) in [(0, 1), (1, 0)] {
         let streams = [cut, other].map(|router: usize| -> Vec<Probe> {
@@ -371,7 +373,7 @@ fn packets_take_the_other_link_within_a_second(lab: &Lab) {
         });
         let before = echoes[other].each_ref().map(Echo::senders);
         lab.lab(&["fault", "add", "partition", "n1", TORS[cut]]).ok();
-        wait_until("the other router gets the streams of both families", SOON, || {
+        wait_until("the other router gets the streams of both families", WAIT_TIMEOUT, || {
             echoes[other].iter().zip(before).all(|(echo, before)| echo.senders() > before)
         });
         // The streams send one packet per millisecond, so 1,000 lost packets equal one second.

@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tartan_scenarios::{Container, Lab, wait_until};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Deletes the default network and the node's CNI configuration, as if the machine had not been set up yet.
 fn without_network(lab: &Lab, node: &str) {
@@ -35,7 +35,7 @@ fn init_can_create_a_network_without_the_fast_path() {
 }
 
 #[test]
-fn init_makes_a_network_and_tells_the_runtime() {
+fn init_creates_a_network_and_writes_the_cni_configuration() {
     let lab = Lab::up("t-setup", &["--nodes", "1", "--pods", "0"]);
     without_network(&lab, "n1");
     let done = lab.ask("n1", &["init", "--preset", "canal", "--pool", "10.7.0.0/16"]);
@@ -61,7 +61,7 @@ fn init_makes_a_network_and_tells_the_runtime() {
 }
 
 #[test]
-fn a_machine_joins_by_the_line_of_another() {
+fn a_machine_joins_with_the_command_that_another_prints() {
     let lab = Lab::up("t-setup", &["--nodes", "2", "--pods", "1", "--store", "etcd"]);
     // Make n2 a standalone installation with its own store.
     let config = lab.file("n2", "tartand.toml");
@@ -82,7 +82,7 @@ fn a_machine_joins_by_the_line_of_another() {
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
     // The agent uses its own store again, which contains no network.
     let status = || lab.verb("n2", &["status", "-o", "json"]);
-    wait_until("the previous store answers", PATIENCE, || {
+    wait_until("the previous store answers", WAIT_TIMEOUT, || {
         let status = status();
         status.code < 2 && status.json()["store"]["kind"] == "sqlite"
     });
@@ -90,11 +90,11 @@ fn a_machine_joins_by_the_line_of_another() {
     assert_eq!(lab.agent("n2"), pid, "the agent keeps its PID for its supervisor");
     assert!(std::fs::read_to_string(&config).unwrap().contains(&store));
     lab.lab(&["pod", "add", "p3", "--node", "n2"]).ok();
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
 }
 
 #[test]
-fn machines_become_a_mesh_by_the_line_of_the_first() {
+fn machines_form_a_mesh_with_the_printed_join_command() {
     let lab = Lab::up("t-setup", &["--nodes", "2", "--pods", "0"]);
     lab.verb("n1", &["delete", "clusternetwork", "default"]).ok();
     // On real machines, `tartan init` creates the password file, and the user copies it to the other machines.
@@ -107,7 +107,7 @@ fn machines_become_a_mesh_by_the_line_of_the_first() {
     }
     let done = lab.ask("n1", &["init", "--preset", "weave"]);
     assert_eq!(done["networks"], serde_json::json!(["default"]), "{done}");
-    wait_until("n1 prints a join command", PATIENCE, || lab.verb("n1", &["join"]).code == 0);
+    wait_until("n1 prints a join command", WAIT_TIMEOUT, || lab.verb("n1", &["join"]).code == 0);
     let line = lab.verb("n1", &["join"]).ok().stdout;
     assert_eq!(line, "tartan join gossip://172.30.0.1\n");
     let words: Vec<&str> = line.split_whitespace().collect();
@@ -115,7 +115,7 @@ fn machines_become_a_mesh_by_the_line_of_the_first() {
     for (pod, node) in [("p1", "n1"), ("p2", "n2")] {
         lab.lab(&["pod", "add", pod, "--node", node]).ok();
     }
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     let mesh = lab.ask("n2", &["mesh", "status"]);
     assert_eq!(mesh["founder"], "n1");
     assert_eq!(mesh["members"].as_array().map(Vec::len), Some(2), "{mesh}");
@@ -130,11 +130,13 @@ fn a_reload_takes_a_new_configuration_and_refuses_a_wrong_one() {
     let log = || std::fs::read_to_string(lab.file("n1", "tartand.log")).unwrap();
     std::fs::write(&file, format!("{text}nonsense = 1\n")).unwrap();
     kill(agent, Signal::SIGHUP).unwrap();
-    wait_until("the configuration error is logged", PATIENCE, || log().contains("unknown field `nonsense`"));
+    wait_until("the configuration error is logged", WAIT_TIMEOUT, || {
+        log().contains("unknown field `nonsense`")
+    });
     assert_eq!(lab.verb("n1", &["status"]).code, 0);
     std::fs::write(&file, format!("{text}probes = false\n")).unwrap();
     kill(agent, Signal::SIGHUP).unwrap();
-    wait_until("the agent restarts", PATIENCE, || log().matches(") is listening on ").count() == 2);
+    wait_until("the agent restarts", WAIT_TIMEOUT, || log().matches(") is listening on ").count() == 2);
     lab.wait_until_healthy(&["n1"]);
     lab.assert_full(2, &[]);
 }

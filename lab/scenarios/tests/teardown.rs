@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use tartan_netlab::down::remove_folder;
-use tartan_scenarios::{Lab, Traces, lock, programs, run, run_command, wait_until};
+use tartan_scenarios::{Lab, ResourceSnapshot, lock, programs, run, run_command, wait_until};
 
 #[test]
 fn down_leaves_nothing() {
     let _lock = lock();
-    let before = Traces::now();
+    let before = ResourceSnapshot::now();
     let lab = Lab::beside("t-down", &["--family", "dual"]);
-    assert_ne!(Traces::now(), before);
+    assert_ne!(ResourceSnapshot::now(), before);
     lab.down();
     before.assert_unchanged();
 }
@@ -28,7 +28,7 @@ fn down_leaves_nothing() {
 #[test]
 fn down_finds_a_lab_whose_agents_were_killed_and_whose_files_are_gone() {
     let _lock = lock();
-    let before = Traces::now();
+    let before = ResourceSnapshot::now();
     let lab = Lab::beside("t-down", &[]);
     for node in ["n1", "n2", "n3"] {
         // An exiting process leaves its namespace first, so `down` could neither find it nor wait for it.
@@ -40,9 +40,9 @@ fn down_finds_a_lab_whose_agents_were_killed_and_whose_files_are_gone() {
 }
 
 #[test]
-fn down_ends_what_people_left_running_in_a_lab() {
+fn down_kills_processes_left_in_a_lab() {
     let _lock = lock();
-    let before = Traces::now();
+    let before = ResourceSnapshot::now();
     let lab = Lab::beside("t-down", &["--nodes", "1", "--pods", "1"]);
     let mut left = Command::new(programs().join("tartan"))
         .args(["lab", "--name", lab.name(), "exec", "p1", "--", "sleep", "300"])
@@ -78,7 +78,7 @@ fn down_succeeds_while_other_labs_go_down() {
 }
 
 #[test]
-fn two_labs_live_side_by_side() {
+fn two_labs_run_independently() {
     let first = Lab::up("t-one", &["--nodes", "2", "--pods", "1"]);
     let second = Lab::beside("t-one-b", &["--nodes", "2", "--pods", "1", "--family", "ipv6"]);
     first.assert_full(2, &[]);
@@ -92,7 +92,7 @@ fn two_labs_live_side_by_side() {
 }
 
 #[test]
-fn a_lab_of_twenty_nodes_comes_up_full() {
+fn a_lab_of_twenty_nodes_has_full_connectivity() {
     let lab = Lab::up("t-twenty", &["--nodes", "20", "--pods", "1", "--family", "dual"]);
     lab.assert_full(20, &["--family", "ipv4"]);
     lab.assert_full(20, &["--family", "ipv6"]);
@@ -109,7 +109,7 @@ fn a_lab_that_is_up_is_not_made_again() {
 }
 
 #[test]
-fn nodes_and_pods_come_and_go() {
+fn nodes_and_pods_can_be_added_and_removed() {
     let lab = Lab::up("t-come", &["--nodes", "2", "--pods", "1"]);
     lab.lab(&["node", "add", "n3"]).ok();
     lab.lab(&["pod", "add", "guest", "--node", "n3", "-n", "blue", "-l", "app=web"]).ok();

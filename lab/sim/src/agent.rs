@@ -40,11 +40,11 @@ use crate::kernel::{AgentDied, FakeKernel, FakeNode};
 use crate::tunnel::FakeTunnel;
 
 /// Directory on an in-memory file system. It is used if it exists, so that tests do not wait for the disk.
-const MEMORY: &str = "/dev/shm";
+const TMPFS_PATH: &str = "/dev/shm";
 /// Name of the network that pods are added to, and of its CNI configuration list.
 const NETWORK: &str = "default";
 /// Maximum number of ticks at one simulated instant. An agent that needs more is assumed to be in an endless loop.
-const RESTLESS: usize = 100;
+const MAX_TICKS_PER_INSTANT: usize = 100;
 
 /// A simulated node with its agent. Requests are queued, and processed by the next tick.
 pub struct TestAgent {
@@ -99,7 +99,7 @@ impl TestAgent {
     /// Like [`TestAgent::start`], but with a custom node name. If `takes_over` is true, the agent takes the name even if a live
     /// node holds it.
     pub fn start_as(cluster: &MemoryCluster, number: u16, name: &str, takes_over: bool) -> TestAgent {
-        let folder = tempfile::tempdir_in(MEMORY).or_else(|_| tempfile::tempdir()).expect("a folder");
+        let folder = tempfile::tempdir_in(TMPFS_PATH).or_else(|_| tempfile::tempdir()).expect("a folder");
         let [high, low] = number.to_be_bytes();
         let address =
             InterfaceAddress::new(Ipv4Addr::new(192, 168, high, low).into(), 16).expect("an address");
@@ -257,7 +257,7 @@ impl TestAgent {
     /// agent exited.
     #[track_caller]
     pub fn settle(&mut self) -> Option<Exit> {
-        for _ in 0..RESTLESS {
+        for _ in 0..MAX_TICKS_PER_INSTANT {
             self.cluster.carry_out();
             if !self.is_running() || !self.is_due() {
                 return None;

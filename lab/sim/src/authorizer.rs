@@ -13,10 +13,10 @@ use tartand::authorizer::Authorizer;
 
 /// A fake [`Authorizer`] that records the agent's calls and discards the sockets.
 #[derive(Debug, Default)]
-pub struct FakeAuthorizer(Mutex<Answered>);
+pub struct FakeAuthorizer(Mutex<AuthorizerState>);
 
 #[derive(Debug, Default)]
-struct Answered {
+struct AuthorizerState {
     pods: BTreeSet<AttachmentKey>,
     touched: CacheInvalidation,
 }
@@ -32,7 +32,7 @@ impl FakeAuthorizer {
         mem::take(&mut self.answered().touched)
     }
 
-    fn answered(&self) -> MutexGuard<'_, Answered> {
+    fn answered(&self) -> MutexGuard<'_, AuthorizerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

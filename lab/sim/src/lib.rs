@@ -20,7 +20,7 @@ pub use agent::{Answer, TestAgent};
 pub use authorizer::FakeAuthorizer;
 pub use cluster::{Connection, MemoryCluster, Traffic};
 pub use kernel::{FakeKernel, FakeNode};
-pub use mesh::{Happening, MeshNode, MeshSimulation};
+pub use mesh::{MeshNode, MeshSimulation, NodeEvent};
 pub use random::Random;
 pub use simulation::Simulation;
 pub use tunnel::FakeTunnel;

@@ -11,9 +11,9 @@ use crate::cluster::MemoryCluster;
 use crate::random::Random;
 
 /// Maximum number of rounds without advancing the clock. If agents are still busy after that, the test fails.
-const RESTLESS: usize = 1000;
+const MAX_SETTLE_ROUNDS: usize = 1000;
 /// An agent skips a round with a probability of 1 in this number, so that it handles more events in one tick.
-const MISSES: u64 = 8;
+const SKIP_ONE_IN: u64 = 8;
 
 /// Agents that share a cluster.
 pub struct Simulation {
@@ -36,7 +36,7 @@ impl Simulation {
     /// Runs rounds, without advancing the clock, until all agents are idle.
     #[track_caller]
     pub fn settle(&mut self) {
-        for _ in 0..RESTLESS {
+        for _ in 0..MAX_SETTLE_ROUNDS {
             self.cluster.carry_out();
             if !self.run_round() {
                 return;
@@ -52,7 +52,7 @@ impl Simulation {
         let is_busy = !due.is_empty();
         due.sort_by_cached_key(|_| self.random.number());
         for agent in due {
-            if self.random.number().is_multiple_of(MISSES) {
+            if self.random.number().is_multiple_of(SKIP_ONE_IN) {
                 agent.postpone();
             } else {
                 agent.tick();

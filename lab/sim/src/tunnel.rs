@@ -10,10 +10,10 @@ use tartand::tunnel::{PasswordTrial, TunnelBackend, TunnelCounters};
 
 /// A tunnel backend that records the agent's requests.
 #[derive(Debug, Default)]
-pub struct FakeTunnel(Mutex<Orders>);
+pub struct FakeTunnel(Mutex<RecordedRequests>);
 
 #[derive(Debug, Default)]
-struct Orders {
+struct RecordedRequests {
     setup: Option<SleeveSetup>,
     confirmed: Vec<(NodeId, u64)>,
     renewed: Vec<NodeId>,
@@ -35,7 +35,7 @@ impl FakeTunnel {
         mem::take(&mut self.orders().renewed)
     }
 
-    fn orders(&self) -> MutexGuard<'_, Orders> {
+    fn orders(&self) -> MutexGuard<'_, RecordedRequests> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -53,7 +53,7 @@ struct Faults {
     /// True if the server is down: it closes every connection.
     is_away: bool,
     /// True if the server rejects streaming lists (`sendInitialEvents`), like Kubernetes before 1.32.
-    lists_apart: bool,
+    rejects_streaming_lists: bool,
     /// True if streaming lists end with an error event, as they do with an old etcd.
     fails_streams: bool,
     /// An API path whose requests get status 503, as when an extension API server is down.
@@ -190,8 +190,8 @@ impl Server {
     }
 
     /// Rejects streaming lists, so clients must list and watch separately, as with older servers.
-    pub fn list_apart(&self) {
-        self.change(|state| state.faults.lists_apart = true);
+    pub fn reject_streaming_lists(&self) {
+        self.change(|state| state.faults.rejects_streaming_lists = true);
     }
 
     /// Makes every streaming list end with an error event.
@@ -232,18 +232,18 @@ impl Server {
         });
     }
 
-    /// Makes lists return a snapshot of the current state, until `mend_lists` is called.
+    /// Makes lists return a snapshot of the current state, until `clear_list_faults` is called.
     pub fn keep_old_lists(&self) {
         self.change(|state| state.faults.old = Some(state.objects.clone()));
     }
 
-    /// Makes lists empty, until `mend_lists` is called.
+    /// Makes lists empty, until `clear_list_faults` is called.
     pub fn list_nothing(&self) {
         self.change(|state| state.faults.lists_nothing = true);
     }
 
     /// Clears the faults that make lists stale, empty or truncated.
-    pub fn mend_lists(&self) {
+    pub fn clear_list_faults(&self) {
         self.change(|state| {
             state.faults.old = None;
             state.faults.lists_nothing = false;
@@ -251,7 +251,7 @@ impl Server {
         });
     }
 
-    /// Truncates streaming lists after this many objects, until `mend_lists` is called.
+    /// Truncates streaming lists after this many objects, until `clear_list_faults` is called.
     pub fn cut_lists_after(&self, objects: usize) {
         self.change(|state| state.faults.cut_after = Some(objects));
     }

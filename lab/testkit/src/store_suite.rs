@@ -11,7 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tartan_store::{Durability, Expect, Revision, Store, Watch};
 
 /// How long a test waits for a store to reach a state.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An initially empty store that a test can open several times.
 pub trait Shared: Sync {
@@ -27,27 +27,27 @@ pub trait Shared: Sync {
 macro_rules! every_driver {
     ($store:expr) => {
         $crate::every_driver! { $store;
-            lease::a_living_lease_keeps_others_out_until_released,
-            lease::force_takes_it_and_the_old_holder_learns,
-            lease::an_old_lease_is_over_and_may_be_taken_or_renewed,
-            lease::renewing_keeps_it_alive_makes_no_revision_and_wakes_nobody,
-            lease::one_of_many_takes_an_old_lease,
+            lease::an_active_lease_blocks_other_holders_until_released,
+            lease::a_forced_takeover_makes_the_old_holder_lose_the_lease,
+            lease::an_expired_lease_can_be_taken_or_renewed,
+            lease::renewing_extends_a_lease_without_a_revision_or_watch_event,
+            lease::only_one_contender_takes_an_expired_lease,
             lease::names_and_holders_are_bounded,
-            swap::what_was_put_is_read_by_another_instance,
+            swap::a_write_is_visible_to_another_instance,
             swap::revisions_go_up_across_instances_and_deletions,
             swap::a_prefix_is_taken_literally_and_in_key_order,
-            swap::a_failed_expectation_changes_nothing_and_says_what_is_there,
+            swap::a_conflict_changes_nothing_and_reports_the_current_revision,
             swap::each_key_has_exactly_one_winner,
-            swap::the_first_node_that_asks_decides_about_the_clusters_id,
-            swap::who_lost_a_lease_writes_nothing_in_its_name,
-            watch::private_keys_are_reported_to_those_who_ask_for_them_only,
+            swap::the_first_node_sets_the_cluster_id,
+            swap::a_former_holder_cannot_write_under_a_lost_lease,
+            watch::private_keys_are_reported_only_for_their_own_prefix,
             swap::keys_and_values_out_of_bounds_are_refused_and_the_largest_are_kept,
             watch::another_instance_sees_the_last_state_of_each_key_in_order,
             watch::a_watch_sees_its_own_instance_and_only_its_prefix,
-            watch::what_changes_nothing_wakes_nobody,
+            watch::a_write_without_effect_wakes_no_watch,
             watch::a_listing_and_a_watch_from_its_revision_miss_nothing,
             watch::a_sleeping_reader_is_woken_for_every_write,
-            watch::a_revision_of_another_store_is_told_to_list_anew,
+            watch::a_watch_from_a_future_revision_fails_as_compacted,
         }
     };
     ($store:expr; $($kind:ident::$case:ident,)*) => {

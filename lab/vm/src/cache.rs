@@ -17,7 +17,7 @@ const TOOLS: &str = "qemu-system-x86,virtiofsd,lz4,zstd,xz-utils,e2fsprogs,busyb
 /// Packages that a guest's root file system has in addition to Debian's base system.
 const PROGRAMS: &str = "systemd-sysv,dbus,udev,kmod,iproute2,procps,nftables,iputils-ping,libelf1";
 /// Kernel modules that the initramfs must load before it can access the disks, unless they are built in.
-const EARLY: [&str; 4] = ["virtio_pci", "virtio_blk", "virtio_console", "virtiofs"];
+const BOOT_MODULES: [&str; 4] = ["virtio_pci", "virtio_blk", "virtio_console", "virtiofs"];
 /// Packages for machines with container runtimes, in every release.
 const RUNTIMES: &str =
     "containernetworking-plugins,busybox-static,iproute2,nftables,iptables,iputils-ping,procps,docker.io";
@@ -276,7 +276,8 @@ impl Cache {
         let (offset, length) = number(0x248).zip(number(0x24c)).context("the kernel has no header")?;
         let setup = image.get(0x1f1).copied().filter(|sectors| *sectors > 0).unwrap_or(4);
         let start = (usize::from(setup) + 1) * 512 + offset as usize;
-        let packed = image.get(start..start + length as usize - 4).context("the kernel image is truncated")?;
+        let packed =
+            image.get(start..start + length as usize - 4).context("the kernel image is truncated")?;
         let program = if packed.starts_with(&[0x28, 0xb5, 0x2f, 0xfd]) { "bin/zstd" } else { "bin/lz4" };
         let file = tempfile::NamedTempFile::new_in(&self.0)?;
         fs::write(&file, packed)?;
@@ -358,10 +359,10 @@ fn entry_named(folder: &Path, begins: &str) -> Result<PathBuf> {
     entries.find(is_it).with_context(|| format!("there is no {begins}… in {}", folder.display()))
 }
 
-/// Returns the modules of `EARLY` in load order, each after its dependencies. `dependencies` is the content of `modules.dep`.
+/// Returns the modules of `BOOT_MODULES` in load order, each after its dependencies. `dependencies` is the content of `modules.dep`.
 fn early(dependencies: &str) -> Vec<&str> {
     let mut order: Vec<&str> = Vec::new();
-    for name in EARLY {
+    for name in BOOT_MODULES {
         let file = format!("/{name}.ko");
         let line = dependencies
             .lines()
@@ -382,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_come_behind_those_that_they_need() {
+    fn modules_are_ordered_after_their_dependencies() {
         let text = "k/virtio_blk.ko: k/virtio.ko k/ring.ko\nk/virtio.ko: k/ring.ko\nk/virtio_pci.ko: k/ring.ko\nk/x.ko:\n";
         assert_eq!(early(text), ["k/ring.ko", "k/virtio_pci.ko", "k/virtio.ko", "k/virtio_blk.ko"]);
     }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 /// Prefix of the cgroup names. The ID of this process follows.
 const PREFIX: &str = "tartan-machine-";
 /// Maximum time to wait for the processes in the cgroups to exit.
-const PATIENCE: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One cgroup in each hierarchy. Dropping this value removes the cgroups and their descendants.
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ impl Drop for Groups {
     fn drop(&mut self) {
         let begin = Instant::now();
         for group in &self.0 {
-            while remove(group).is_err() && begin.elapsed() < PATIENCE {
+            while remove(group).is_err() && begin.elapsed() < EXIT_TIMEOUT {
                 sleep(Duration::from_millis(10));
             }
         }

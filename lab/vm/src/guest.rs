@@ -99,7 +99,7 @@ impl Guest {
         // processes alive.
         let mut words: Vec<String> = ["--pdeathsig", "KILL", "--"].map(String::from).into();
         words.extend(["timeout", "--foreground", "--kill-after=3", &limit].map(String::from));
-        words.extend(until_we_end());
+        words.extend(kill_with_parent());
         words.extend(cache.tool("bin/qemu-system-x86_64"));
         words.extend(self.machine(cache, &initramfs));
         for (name, file, device) in [
@@ -211,13 +211,13 @@ impl Guest {
 }
 
 /// Returns a command prefix that kills the program when its parent exits or is killed (setpriv(1)).
-fn until_we_end() -> [String; 5] {
+fn kill_with_parent() -> [String; 5] {
     ["setpriv", "--pdeathsig", "KILL", "--", "nice"].map(String::from)
 }
 
 /// Starts virtiofsd, which shares a folder with the guest through a socket.
 fn share(cache: &Cache, folder: &Path, socket: &Path) -> Result<Child> {
-    let [first, rest @ ..] = until_we_end();
+    let [first, rest @ ..] = kill_with_parent();
     let mut command = Command::new(first);
     command.args(rest).args(cache.tool("libexec/virtiofsd"));
     command

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn dependencies_come_back_with_their_times() {
+    fn dependencies_are_restored_with_their_modification_times() {
         let folder = tempfile::tempdir().unwrap();
         let (cache, built) = (cache(folder.path()), folder.path().join("a/debug"));
         build(&built, "1");
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_removed_and_not_used() {
+    fn a_damaged_or_incompatible_cache_is_removed() {
         let cut = |cache: &mut Cache| fs::write(cache.kept().join(DEPENDENCY[3]), "").unwrap();
         let lose = |cache: &mut Cache| fs::remove_file(cache.kept().join(DEPENDENCY[2])).unwrap();
         let forget = |cache: &mut Cache| fs::remove_file(cache.kept().join(ABOUT)).unwrap();
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_left_alone() {
+    fn nothing_is_cached_on_a_full_disk() {
         let folder = tempfile::tempdir().unwrap();
         let (cache, built) = (cache(folder.path()), folder.path().join("a/debug"));
         build(&built, "1");

@@ -48,7 +48,7 @@ const ROWS: &[Row] = &[
         .of("kernel-integration", "policy::replacement::replacing_")
         .with("TARTAN_REPLACEMENTS", "1000"),
     row("forecasts", "200 random changes of policies: `plan` predicts the effect on packets and connections")
-        .of("policy", "foretell")
+        .of("policy", "predictions::")
         .with("TARTAN_FORECASTS", "200"),
     row("promises", "100 seeded mixes of features and faults: security holds, and reports are true")
         .of("promises", "promises_hold")
@@ -102,10 +102,10 @@ const ROWS: &[Row] = &[
         .with("TARTAN_SLEEVE_NETWORKS", "6")
         .timed(),
     row("mesh", "1,000 agents of a mesh killed: no address given twice, no packet lost by VXLAN")
-        .of("mesh", "no_address_is_given_twice")
+        .of("mesh", "no_address_is_allocated_twice")
         .with("TARTAN_MESH_KILLS", "1000"),
     row("partitions", "10,000 partitions of simulated meshes: no address given twice")
-        .of("sim-integration", "mesh::no_address_is_given_twice")
+        .of("sim-integration", "mesh::no_address_is_allocated_twice")
         .with("TARTAN_MESH_RUNS", "1000"),
     row("members", "1,000 simulated nodes in a mesh: the cost per node is no higher than with 10, new nodes are known in 5 s")
         .of("sim-integration", "mesh::many_nodes")
@@ -254,7 +254,7 @@ const ROWS: &[Row] = &[
     ),
     row("runtimes::reboot", "a machine with Docker is rebooted").needs(kernels::run),
     row("runtimes::debian_13_reboot", "the same with Docker and podman on Debian 13").needs(kernels::run),
-    row("upgrade::package", "the Debian package upgrades the package of commit 54023dff: no packet is lost")
+    row("upgrade::package", "the Debian package upgrades those of commits 54023dff and 24696540: no packet is lost")
         .needs(|root| kernels::run(root).and_then(|()| releases::run(root))),
     row("archive", "the static archive runs a lab without the checkout; builds for about 12 minutes")
         .of(SOAK, "installed::archive"),

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_that_of_a_program_or_else_of_modules() {
+    fn a_name_selects_a_program_before_modules() {
         let folder = tempfile::tempdir().unwrap();
         let sources = ["cni.rs", "hosts/main.rs", "drills/main.rs"];
         let modules = ["hosts/cni.rs", "hosts/uplink.rs", "drills/uplink/mod.rs"];

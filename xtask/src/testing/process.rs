@@ -15,9 +15,9 @@ use nix::unistd::Pid;
 use crate::stop::Stop;
 
 /// How long a process may take to clean up after SIGTERM, before SIGKILL.
-const GRACE: Duration = Duration::from_secs(20);
+const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Maximum interval between two checks of whether a process has exited.
-const LONGEST_PAUSE: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of bytes that are kept from the end of a process's output.
 const OUTPUT_BYTES: u64 = 256 << 10;
 
@@ -73,7 +73,7 @@ pub(crate) fn run(command: &mut Command, limits: Limits, stop: &Stop, slow: impl
     if interrupted.is_some() {
         // Ignore the error: the process group may have just exited.
         killpg(group, Signal::SIGTERM).ok();
-        wait(group, GRACE, &Stop::default())?;
+        wait(group, SIGTERM_GRACE_PERIOD, &Stop::default())?;
     }
     let took = start.elapsed();
     // The group leader has not been reaped yet, so its ID cannot have been reused by another process.
@@ -98,7 +98,7 @@ fn wait(process: Pid, limit: Duration, stop: &Stop) -> Result<Option<Cause>> {
         if start.elapsed() >= limit {
             return Ok(Some(Cause::Limit));
         }
-        thread::sleep((start.elapsed() / 8).clamp(Duration::from_millis(1), LONGEST_PAUSE));
+        thread::sleep((start.elapsed() / 8).clamp(Duration::from_millis(1), MAX_POLL_INTERVAL));
     }
     Ok(None)
 }
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_hangs_is_ended_with_its_children() {
+    fn a_hanging_process_is_killed_with_its_children() {
         let folder = tempfile::tempdir().unwrap();
         let child = folder.path().join("child");
         let script = "sleep 600 & echo $! >\"$0.new\"; mv \"$0.new\" \"$0\"; wait";
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn children_that_outlive_the_process_are_ended() {
+    fn children_that_outlive_the_process_are_killed() {
         let ended = shell("sleep 600 >/dev/null 2>&1 & echo $!", LONG, &Stop::default());
         assert_ends(ended.output.trim());
     }

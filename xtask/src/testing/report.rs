@@ -99,10 +99,10 @@ impl Report {
     /// Counts and prints a test's result. Also prints the test's output if it failed.
     pub(crate) fn record(&self, test: &Test, ended: &Ended) {
         // A test that was interrupted because the whole run was stopped has no result.
-        let Some(outcome) = judge(ended) else { return };
+        let Some(outcome) = outcome_of(ended) else { return };
         let outcome = if self.forbids_skips { outcome.without_avoidable_skip() } else { outcome };
         let name = test.full_name();
-        let took = run::spoken(ended.took);
+        let took = run::format_duration(ended.took);
         self.change(|progress| match &outcome {
             Outcome::Passed => {
                 progress.tally.passed += 1;
@@ -113,7 +113,7 @@ impl Report {
                 println!("skipped {took:>12}  {name}: {reason}");
             }
             Outcome::Failed(reason) => {
-                progress.fail(format!("{name}: {reason}\n    again: {}", again(test)));
+                progress.fail(format!("{name}: {reason}\n    again: {}", rerun_command(test)));
                 println!("FAILED  {took:>12}  {name}: {reason}\n{}", indented_end(&ended.output));
             }
         });
@@ -157,7 +157,7 @@ impl Progress {
     }
 }
 
-fn judge(ended: &Ended) -> Option<Outcome> {
+fn outcome_of(ended: &Ended) -> Option<Outcome> {
     Some(match ended.cause {
         Cause::Stopped => return None,
         Cause::Limit => Outcome::Failed("killed after reaching its time limit".into()),
@@ -166,12 +166,14 @@ fn judge(ended: &Ended) -> Option<Outcome> {
         Cause::Exit(_) => match ended.output.lines().find_map(|line| line.split_once(SKIPPED)) {
             Some((_, reason)) => Outcome::Skipped(reason.to_owned()),
             None if ended.output.contains("test result: ok. 1 passed") => Outcome::Passed,
-            None => Outcome::Failed("no test of this name ran: was the test program rebuilt during the run?".into()),
+            None => Outcome::Failed(
+                "no test of this name ran: was the test program rebuilt during the run?".into(),
+            ),
         },
     })
 }
 
-fn again(test: &Test) -> String {
+fn rerun_command(test: &Test) -> String {
     format!("cargo test -p {} {} -- --exact --nocapture", test.package, test.name)
 }
 
@@ -196,17 +198,17 @@ mod tests {
     }
 
     #[test]
-    fn results_are_told_apart() {
+    fn outcome_follows_from_exit_status_and_output() {
         let exit = |code: i32| Cause::Exit(ExitStatus::from_raw(code << 8));
         let passed = "test a ... ok\n\ntest result: ok. 1 passed; 0 failed; 0 ignored\n";
-        assert_eq!(judge(&ended(exit(0), passed)), Some(Outcome::Passed));
+        assert_eq!(outcome_of(&ended(exit(0), passed)), Some(Outcome::Passed));
         let none = "running 0 tests\n\ntest result: ok. 0 passed; 0 failed; 0 ignored\n";
-        assert!(matches!(judge(&ended(exit(0), none)), Some(Outcome::Failed(_))));
-        let skipped = judge(&ended(exit(0), "test a ... SKIPPED: no cache\nok\n"));
+        assert!(matches!(outcome_of(&ended(exit(0), none)), Some(Outcome::Failed(_))));
+        let skipped = outcome_of(&ended(exit(0), "test a ... SKIPPED: no cache\nok\n"));
         assert_eq!(skipped, Some(Outcome::Skipped("no cache".into())));
-        assert!(matches!(judge(&ended(exit(101), "SKIPPED: x")), Some(Outcome::Failed(_))));
-        assert!(matches!(judge(&ended(Cause::Limit, "")), Some(Outcome::Failed(_))));
-        assert_eq!(judge(&ended(Cause::Stopped, "")), None);
+        assert!(matches!(outcome_of(&ended(exit(101), "SKIPPED: x")), Some(Outcome::Failed(_))));
+        assert!(matches!(outcome_of(&ended(Cause::Limit, "")), Some(Outcome::Failed(_))));
+        assert_eq!(outcome_of(&ended(Cause::Stopped, "")), None);
     }
 
     #[test]
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_is_one_line_and_each_reason_another() {
+    fn totals_and_each_skip_reason_take_one_line() {
         let skipped = |reasons: &[(&str, u64)]| {
             reasons.iter().map(|(reason, count)| ((*reason).to_owned(), *count)).collect()
         };

@@ -72,8 +72,11 @@ impl Runner<'_> {
 
     fn run_one(&self, test: &Test) -> Result<()> {
         let mut command = test.command();
-        command.env(lock::HELD, "1").env("TARTAN_LAB_PATIENCE", "2").env("INSTA_WORKSPACE_ROOT", self.root);
-        command.env(kubernetes::SHARED, kubernetes::shared_name());
+        command
+            .env(lock::LOCK_HELD_VARIABLE, "1")
+            .env("TARTAN_LAB_PATIENCE", "2")
+            .env("INSTA_WORKSPACE_ROOT", self.root);
+        command.env(kubernetes::SHARED_CLUSTER_VARIABLE, kubernetes::shared_name());
         command.env("INSTA_UPDATE", if self.golden == Golden::Accept { "always" } else { "no" });
         let slow = || self.report.note(&format!("{} is slow", test.full_name()));
         let ended = process::run(&mut command, self.limits, self.stop, slow)?;

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn tests_that_wait_are_apart_unless_they_run_alone() {
+    fn waiting_tests_are_grouped_separately_unless_exclusive() {
         let split = suite(&[&["b"]], &["a::one", "b"], Choice::All).split().unwrap();
         assert_eq!(names(&split.waiting), ["a::one"]);
         assert_eq!(names(&split.busy), ["a::one_more"]);

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::code::{code_only, line_of, words};
-use super::workspace::{Breach, File, Lint, Workspace};
+use super::workspace::{File, Lint, Violation, Workspace};
 
 /// All lints in this file.
-pub(crate) const LINTS: &[Lint] = &[components_do_not_take_the_agent, components_are_not_in_a_circle];
+pub(crate) const LINTS: &[Lint] = &[components_do_not_take_the_agent, components_have_no_import_cycle];
 
 const SOURCES: &str = "apps/tartand/src/";
 /// The file that defines `struct Agent`.
@@ -17,7 +17,7 @@ const ROOTS: [&str; 2] = ["lib", "main"];
 /// A map from each component's name to the components that it imports.
 type Uses<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
-fn components_do_not_take_the_agent(workspace: &Workspace) -> Vec<Breach> {
+fn components_do_not_take_the_agent(workspace: &Workspace) -> Vec<Violation> {
     let in_file = |file: &File| {
         let code = code_only(&file.text);
         let breach = |place: usize| {
@@ -29,7 +29,7 @@ fn components_do_not_take_the_agent(workspace: &Workspace) -> Vec<Breach> {
                 return None;
             };
             let path = format!("{}:{}", file.path, line_of(&code, place));
-            Some(Breach { path, what: what.into(), lint: "only agent.rs has &mut Agent" })
+            Some(Violation { path, what: what.into(), lint: "only agent.rs has &mut Agent" })
         };
         words(&code, "Agent").filter_map(breach).collect::<Vec<_>>()
     };
@@ -52,7 +52,7 @@ fn is_implemented(code: &str, place: usize) -> bool {
     header.lines().any(|line| line.starts_with("impl ") || line.starts_with("impl<"))
 }
 
-fn components_are_not_in_a_circle(workspace: &Workspace) -> Vec<Breach> {
+fn components_have_no_import_cycle(workspace: &Workspace) -> Vec<Violation> {
     let code: Vec<(&str, String)> =
         sources(workspace).filter_map(|file| Some((component(file)?, code_only(&file.text)))).collect();
     let names: BTreeSet<&str> = code.iter().map(|(name, _)| *name).collect();
@@ -66,10 +66,10 @@ fn components_are_not_in_a_circle(workspace: &Workspace) -> Vec<Breach> {
     let mut circles: Vec<Vec<&str>> = Vec::new();
     for &name in &names {
         if !circles.iter().any(|circle| circle.contains(&name)) {
-            circles.extend(shortest_circle(&uses, name));
+            circles.extend(shortest_cycle(&uses, name));
         }
     }
-    let breach = |circle: Vec<&str>| Breach {
+    let breach = |circle: Vec<&str>| Violation {
         path: SOURCES.trim_end_matches('/').into(),
         what: format!("components import each other: {}", circle.join(" -> ")),
         lint: "no cycle between components",
@@ -119,7 +119,7 @@ fn first_names(group: &str) -> Vec<&str> {
 }
 
 /// Returns the shortest import cycle through the component `start`. The list begins and ends with `start`.
-fn shortest_circle<'a>(uses: &Uses<'a>, start: &'a str) -> Option<Vec<&'a str>> {
+fn shortest_cycle<'a>(uses: &Uses<'a>, start: &'a str) -> Option<Vec<&'a str>> {
     let mut seen = BTreeSet::new();
     let mut ways = VecDeque::from([vec![start]]);
     while let Some(way) = ways.pop_front() {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_is_reported_once_and_by_name() {
+    fn a_cycle_is_reported_once_with_its_components() {
         let files = [
             ("a.rs", "use crate::{b::{X, d}, e as f};"),
             ("b/mod.rs", "// crate::a"),
@@ -182,7 +182,7 @@ mod tests {
             ("lib.rs", "use crate::a;"),
         ];
         assert_eq!(
-            reported(components_are_not_in_a_circle, &files),
+            reported(components_have_no_import_cycle, &files),
             ["apps/tartand/src: components import each other: a -> b -> c -> a"]
         );
     }

@@ -5,7 +5,7 @@ pub(crate) fn code_only(text: &str) -> String {
     let mut code = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
-        let skipped = silent_prefix(rest);
+        let skipped = comment_or_literal_length(rest);
         let (taken, after) = rest.split_at(skipped.unwrap_or(first.len_utf8()));
         match skipped {
             Some(_) => code.extend(taken.chars().map(|c| if c == '\n' { '\n' } else { ' ' })),
@@ -41,7 +41,7 @@ fn is_name(c: char) -> bool {
 }
 
 /// Returns the length of the comment or literal at the start of `rest`, if there is one.
-fn silent_prefix(rest: &str) -> Option<usize> {
+fn comment_or_literal_length(rest: &str) -> Option<usize> {
     line_comment(rest)
         .or_else(|| block_comment(rest))
         .or_else(|| raw_string(rest))
@@ -130,13 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_text_with_a_word_has_code() {
+    fn code_is_empty_unless_the_text_contains_a_word() {
         assert_eq!(code_with(&["a", "b"], "b // a"), "b     ");
         assert_eq!(code_with(&["a", "b"], "c // d"), "");
     }
 
     #[test]
-    fn lines_stay_where_they_are() {
+    fn line_numbers_are_preserved() {
         let text = "a\n/* b\n*/ c\n\"d\ne\" f";
         let code = code_only(text);
         assert_eq!(code.lines().count(), text.lines().count());
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_stands_alone() {
+    fn only_whole_words_match() {
         assert_eq!(words("let letter = let_; let", "let").collect::<Vec<_>>(), [0, 19]);
     }
 }

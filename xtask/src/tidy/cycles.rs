@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::code::{code_only, words};
-use super::workspace::{Breach, Lint, Workspace};
+use super::workspace::{Lint, Violation, Workspace};
 
 pub(crate) const LINTS: &[Lint] = &[import_cycles_are_small];
 
@@ -18,8 +18,8 @@ const MAX_FILES: usize = 3;
 /// The segments of a Rust path. A module's path is relative to the crate root.
 type Path = Vec<String>;
 
-fn import_cycles_are_small(workspace: &Workspace) -> Vec<Breach> {
-    let mut breaches = Vec::new();
+fn import_cycles_are_small(workspace: &Workspace) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for folder in CRATES {
         let files = workspace.files.iter().filter_map(|file| {
             let name = file.path.strip_prefix(folder)?.strip_suffix(".rs")?.trim_end_matches("/mod");
@@ -32,14 +32,14 @@ fn import_cycles_are_small(workspace: &Workspace) -> Vec<Breach> {
                 cycle.len(),
                 Vec::from_iter(cycle).join(", ")
             );
-            breaches.push(Breach {
+            violations.push(Violation {
                 path: folder.trim_end_matches('/').into(),
                 what,
                 lint: "import cycles are small",
             });
         }
     }
-    breaches
+    violations
 }
 
 /// Returns the modules that each module imports.

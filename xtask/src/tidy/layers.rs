@@ -1,6 +1,6 @@
 //! Lints for crates: the allowed dependencies between layers, the crates that `core/` must not depend on, and crate names.
 
-use super::workspace::{Breach, Layer, Lint, Package, Through, Workspace};
+use super::workspace::{DependencyScope, Layer, Lint, Package, Violation, Workspace};
 
 /// All lints in this file.
 pub(crate) const LINTS: &[Lint] = &[
@@ -15,7 +15,7 @@ pub(crate) const LINTS: &[Lint] = &[
 ];
 
 /// Crates that perform I/O, read the clock or run tasks. Crates in `core/` must not depend on them.
-const OUTSIDE: [&str; 12] = [
+const IO_CRATES: [&str; 12] = [
     "tokio",
     "mio",
     "nix",
@@ -49,14 +49,14 @@ const RUNTIMES: [&str; 12] = [
 const DOMAINS: [&str; 7] = ["ipam", "policy", "paths", "rib", "bgp", "gossip", "tunnel"];
 const DECISIONS: [&str; 2] = ["decide", "policy"];
 
-fn every_crate_is_in_a_layer(workspace: &Workspace) -> Vec<Breach> {
+fn every_crate_is_in_a_layer(workspace: &Workspace) -> Vec<Violation> {
     let elsewhere = workspace.members().filter(|(_, package)| package.layer().is_none());
     elsewhere
         .map(|(_, package)| breach(package, "is in no folder of core, io, apps, lab".into(), "layers"))
         .collect()
 }
 
-fn crates_are_named_like_their_folder(workspace: &Workspace) -> Vec<Breach> {
+fn crates_are_named_like_their_folder(workspace: &Workspace) -> Vec<Violation> {
     let misnamed = |(_, package): (usize, &Package)| {
         let expected = expected_name(package, workspace)?;
         (package.name != expected).then(|| {
@@ -77,7 +77,7 @@ fn expected_name(package: &Package, workspace: &Workspace) -> Option<String> {
     }
 }
 
-fn layers_only_depend_downwards(workspace: &Workspace) -> Vec<Breach> {
+fn layers_only_depend_downwards(workspace: &Workspace) -> Vec<Violation> {
     let up = |(from, to): &(&Package, &Package)| match (from.layer(), to.layer()) {
         // Dependencies on lab/ are checked by a separate lint.
         (Some(Layer::Lab), Some(to)) => to == Layer::Xtask,
@@ -91,34 +91,46 @@ fn layers_only_depend_downwards(workspace: &Workspace) -> Vec<Breach> {
         .collect()
 }
 
-fn shipped_code_does_not_depend_on_the_lab(workspace: &Workspace) -> Vec<Breach> {
+fn shipped_code_does_not_depend_on_the_lab(workspace: &Workspace) -> Vec<Violation> {
     let shipped = |package: &Package| matches!(package.layer(), Some(Layer::Core | Layer::Io | Layer::Apps));
     let lab = |package: &Package| package.layer() == Some(Layer::Lab);
-    reaching(workspace, shipped, Through::Build, lab, "only tests use lab/")
+    reaching(workspace, shipped, DependencyScope::Build, lab, "only tests use lab/")
 }
 
-fn core_reaches_no_io(workspace: &Workspace) -> Vec<Breach> {
+fn core_reaches_no_io(workspace: &Workspace) -> Vec<Violation> {
     let from = |package: &Package| package.layer() == Some(Layer::Core);
-    reaching(workspace, from, Through::Build, |to| OUTSIDE.contains(&to.name.as_str()), "core reaches no I/O")
+    reaching(
+        workspace,
+        from,
+        DependencyScope::Build,
+        |to| IO_CRATES.contains(&to.name.as_str()),
+        "core reaches no I/O",
+    )
 }
 
-fn domains_do_not_depend_on_each_other(workspace: &Workspace) -> Vec<Breach> {
+fn domains_do_not_depend_on_each_other(workspace: &Workspace) -> Vec<Violation> {
     let domain = |package: &Package| package.layer() == Some(Layer::Core) && is_one_of(package, &DOMAINS);
-    reaching(workspace, domain, Through::BuildAndOwnTests, domain, "only decide joins the domains")
+    reaching(workspace, domain, DependencyScope::BuildAndOwnTests, domain, "only decide joins the domains")
 }
 
-fn io_depends_on_neither_decide_nor_policy(workspace: &Workspace) -> Vec<Breach> {
+fn io_depends_on_neither_decide_nor_policy(workspace: &Workspace) -> Vec<Violation> {
     let io = |package: &Package| package.layer() == Some(Layer::Io);
     let decision = |to: &Package| to.layer() == Some(Layer::Core) && is_one_of(to, &DECISIONS);
-    reaching(workspace, io, Through::BuildAndOwnTests, decision, "io depends on neither decide nor policy")
+    reaching(
+        workspace,
+        io,
+        DependencyScope::BuildAndOwnTests,
+        decision,
+        "io depends on neither decide nor policy",
+    )
 }
 
-fn the_plugin_has_no_async_runtime(workspace: &Workspace) -> Vec<Breach> {
+fn the_plugin_has_no_async_runtime(workspace: &Workspace) -> Vec<Violation> {
     let plugin = |package: &Package| is(package, Layer::Apps, "tartan-cni");
     reaching(
         workspace,
         plugin,
-        Through::Build,
+        DependencyScope::Build,
         |to| RUNTIMES.contains(&to.name.as_str()),
         "the plugin has no async runtime",
     )
@@ -128,16 +140,16 @@ fn the_plugin_has_no_async_runtime(workspace: &Workspace) -> Vec<Breach> {
 fn reaching(
     workspace: &Workspace,
     from: impl Fn(&Package) -> bool,
-    through: Through,
+    through: DependencyScope,
     forbidden: impl Fn(&Package) -> bool,
     lint: &'static str,
-) -> Vec<Breach> {
-    let mut breaches = Vec::new();
+) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for (place, package) in workspace.members().filter(|(_, package)| from(package)) {
         let found = workspace.reached(place, through).into_iter().filter(|(to, _)| forbidden(to));
-        breaches.extend(found.map(|(_, chain)| breach(package, format!("reaches {chain}"), lint)));
+        violations.extend(found.map(|(_, chain)| breach(package, format!("reaches {chain}"), lint)));
     }
-    breaches
+    violations
 }
 
 fn is(package: &Package, layer: Layer, folder: &str) -> bool {
@@ -148,8 +160,8 @@ fn is_one_of(package: &Package, folders: &[&str]) -> bool {
     package.folder_name().is_some_and(|folder| folders.contains(&folder))
 }
 
-fn breach(package: &Package, what: String, lint: &'static str) -> Breach {
-    Breach { path: package.manifest(), what, lint }
+fn breach(package: &Package, what: String, lint: &'static str) -> Violation {
+    Violation { path: package.manifest(), what, lint }
 }
 
 #[cfg(test)]
@@ -157,7 +169,7 @@ mod tests {
     use super::*;
 
     fn reported(lint: Lint, graph: &[&str]) -> Vec<String> {
-        lint(&Workspace::drawn(graph))
+        lint(&Workspace::from_graph(graph))
             .iter()
             .map(|breach| format!("{}: {}", breach.path, breach.what))
             .collect()
@@ -165,7 +177,7 @@ mod tests {
 
     #[test]
     fn the_planned_workspace_passes() {
-        let workspace = Workspace::drawn(&[
+        let workspace = Workspace::from_graph(&[
             "core/ipam -> core/model",
             "core/decide -> core/ipam",
             "core/decide -> core/paths -> core/model",
@@ -181,7 +193,7 @@ mod tests {
             "apps/tartan-cni -> io/rpc -> nix",
             "xtask -> clap",
         ]);
-        assert_eq!(super::super::breaches(&workspace), []);
+        assert_eq!(super::super::violations(&workspace), []);
     }
 
     #[test]
@@ -198,11 +210,11 @@ mod tests {
 
     #[test]
     fn a_misnamed_crate_is_reported() {
-        let mut workspace = Workspace::drawn(&["core/model", "apps/tartand", "xtask"]);
+        let mut workspace = Workspace::from_graph(&["core/model", "apps/tartand", "xtask"]);
         workspace.packages[0].name = "tartan-nouns".into();
         workspace.packages[1].name = "tartan-tartand".into();
-        let breaches = crates_are_named_like_their_folder(&workspace);
-        let whats: Vec<&str> = breaches.iter().map(|breach| breach.what.as_str()).collect();
+        let violations = crates_are_named_like_their_folder(&workspace);
+        let whats: Vec<&str> = violations.iter().map(|breach| breach.what.as_str()).collect();
         assert_eq!(
             whats,
             ["is called tartan-nouns, should be tartan-model", "is called tartan-tartand, should be tartand"]
@@ -252,7 +264,7 @@ mod tests {
 
     #[test]
     fn every_io_crate_is_reported() {
-        for name in OUTSIDE {
+        for name in IO_CRATES {
             assert_eq!(reported(core_reaches_no_io, &[&format!("core/model -> {name}")]).len(), 1, "{name}");
         }
     }

@@ -2,20 +2,20 @@
 //! decision records.
 
 use super::code::{code_with, line_of, words};
-use super::workspace::{Breach, File, Lint, Workspace};
+use super::workspace::{File, Lint, Violation, Workspace};
 
 /// All lints in this file.
 pub(crate) const LINTS: &[Lint] = &[
-    unsafe_code_stands_in_sys,
+    unsafe_code_is_only_in_sys,
     crates_take_the_lints_of_the_workspace,
-    nothing_is_left_to_do,
+    no_unfinished_work_markers,
     decisions_are_numbered_without_gap,
 ];
 
 // Each word is split in two, so that this file passes its own lint.
 const LEFTOVER_WORDS: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
 
-fn unsafe_code_stands_in_sys(workspace: &Workspace) -> Vec<Breach> {
+fn unsafe_code_is_only_in_sys(workspace: &Workspace) -> Vec<Violation> {
     let elsewhere = rust(workspace).filter(|file| !is_sys(&file.path));
     let in_file = |file: &File| {
         let code = code_with(&["unsafe"], &file.text);
@@ -25,19 +25,20 @@ fn unsafe_code_stands_in_sys(workspace: &Workspace) -> Vec<Breach> {
     elsewhere.flat_map(in_file).collect()
 }
 
-fn crates_take_the_lints_of_the_workspace(workspace: &Workspace) -> Vec<Breach> {
+fn crates_take_the_lints_of_the_workspace(workspace: &Workspace) -> Vec<Violation> {
     let manifests = workspace.files.iter().filter(|file| file.path.ends_with("/Cargo.toml"));
     let bare = manifests.filter(|file| !takes_lints(&file.text));
     bare.map(|file| breach(&file.path, "has no `[lints] workspace = true`", "one set of lints")).collect()
 }
 
-fn nothing_is_left_to_do(workspace: &Workspace) -> Vec<Breach> {
-    let in_file =
-        |file: &File| at_lines(file, leftovers(&file.text), "marker of unfinished work", "no unfinished work");
+fn no_unfinished_work_markers(workspace: &Workspace) -> Vec<Violation> {
+    let in_file = |file: &File| {
+        at_lines(file, leftovers(&file.text), "marker of unfinished work", "no unfinished work")
+    };
     rust(workspace).flat_map(in_file).collect()
 }
 
-fn decisions_are_numbered_without_gap(workspace: &Workspace) -> Vec<Breach> {
+fn decisions_are_numbered_without_gap(workspace: &Workspace) -> Vec<Violation> {
     const LINT: &str = "decisions are numbered without gap";
     let inside = |file: &File| file.path.strip_prefix("docs/decisions/").map(str::to_owned);
     let mut names: Vec<String> = workspace.files.iter().filter_map(inside).collect();
@@ -94,12 +95,12 @@ fn at_lines(
     lines: impl IntoIterator<Item = usize>,
     what: &str,
     lint: &'static str,
-) -> Vec<Breach> {
+) -> Vec<Violation> {
     lines.into_iter().map(|line| breach(&format!("{}:{line}", file.path), what, lint)).collect()
 }
 
-fn breach(path: &str, what: &str, lint: &'static str) -> Breach {
-    Breach { path: path.to_owned(), what: what.to_owned(), lint }
+fn breach(path: &str, what: &str, lint: &'static str) -> Violation {
+    Violation { path: path.to_owned(), what: what.to_owned(), lint }
 }
 
 #[cfg(test)]
@@ -123,7 +124,7 @@ mod tests {
             ("docs/decisions/0001-a.md", ""),
             ("docs/decisions/0002-b.md", ""),
         ]);
-        assert_eq!(super::super::breaches(&workspace), []);
+        assert_eq!(super::super::violations(&workspace), []);
     }
 
     #[test]
@@ -137,7 +138,7 @@ mod tests {
             ("core/model/src/sys.rs", code),
         ];
         assert_eq!(
-            paths(unsafe_code_stands_in_sys, &files),
+            paths(unsafe_code_is_only_in_sys, &files),
             [
                 "core/model/src/lib.rs:2",
                 "io/kernel/src/deep/src/sys.rs:2",
@@ -157,20 +158,23 @@ mod tests {
     }
 
     #[test]
-    fn something_left_to_do_is_reported() {
+    fn unfinished_work_markers_are_reported() {
         let words: Vec<String> =
             LEFTOVER_WORDS.iter().map(|word| format!("fn f() {{}}\n// {word}: finish\n")).collect();
         for text in &words {
-            assert_eq!(paths(nothing_is_left_to_do, &[("a.rs", text)]), ["a.rs:2"], "{text}");
+            assert_eq!(paths(no_unfinished_work_markers, &[("a.rs", text)]), ["a.rs:2"], "{text}");
         }
         assert!(
-            paths(nothing_is_left_to_do, &[("a.rs", "let todo = \"todo!\"; // todo!"), ("b.md", &words[0])])
-                .is_empty()
+            paths(
+                no_unfinished_work_markers,
+                &[("a.rs", "let todo = \"todo!\"; // todo!"), ("b.md", &words[0])]
+            )
+            .is_empty()
         );
     }
 
     #[test]
-    fn a_gap_a_twin_and_a_nameless_decision_are_reported() {
+    fn missing_duplicate_and_unnumbered_decisions_are_reported() {
         let lint = decisions_are_numbered_without_gap;
         let (one, two, twin) =
             ("docs/decisions/0001-a.md", "docs/decisions/0002-b.md", "docs/decisions/0002-c.md");

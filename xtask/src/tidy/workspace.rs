@@ -38,14 +38,14 @@ pub(crate) struct File {
 
 /// A lint violation: its location, its description, and the name of the lint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Breach {
+pub(crate) struct Violation {
     pub(crate) path: String,
     pub(crate) what: String,
     pub(crate) lint: &'static str,
 }
 
 /// A lint: a function that returns all violations that it finds.
-pub(crate) type Lint = fn(&Workspace) -> Vec<Breach>;
+pub(crate) type Lint = fn(&Workspace) -> Vec<Violation>;
 
 /// A crate's architectural layer, given by the first directory of its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,14 +59,14 @@ pub(crate) enum Layer {
 
 /// The kinds of dependencies to follow when searching the dependency graph.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Through {
+pub(crate) enum DependencyScope {
     /// Only the dependencies that are needed to build the crate.
     Build,
     /// The dependencies that are needed to build the crate, plus its own dev-dependencies.
     BuildAndOwnTests,
 }
 
-impl fmt::Display for Breach {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} [{}]", self.path, self.what, self.lint)
     }
@@ -113,14 +113,15 @@ impl Workspace {
     }
 
     /// Returns all direct and indirect dependencies of `start`, each with the shortest chain of package names that leads to it.
-    pub(crate) fn reached(&self, start: usize, through: Through) -> Vec<(&Package, String)> {
+    pub(crate) fn reached(&self, start: usize, through: DependencyScope) -> Vec<(&Package, String)> {
         let came_from = self.breadth_first(start, through);
         let others = came_from.keys().filter(|&&place| place != start);
         others.filter_map(|&place| Some((self.packages.get(place)?, self.chain(&came_from, place)))).collect()
     }
 
-    fn breadth_first(&self, start: usize, through: Through) -> BTreeMap<usize, usize> {
-        let counts = |edge: &Edge| !edge.dev || (edge.from == start && through == Through::BuildAndOwnTests);
+    fn breadth_first(&self, start: usize, through: DependencyScope) -> BTreeMap<usize, usize> {
+        let counts =
+            |edge: &Edge| !edge.dev || (edge.from == start && through == DependencyScope::BuildAndOwnTests);
         let mut came_from = BTreeMap::from([(start, start)]);
         let mut waiting = VecDeque::from([start]);
         while let Some(place) = waiting.pop_front() {
@@ -151,11 +152,12 @@ fn is_one_folder(path: &str) -> bool {
 impl Workspace {
     /// Builds a dependency graph for tests. A path such as `core/model` is a workspace member, and a name such as `tokio` is an
     /// external crate. `a -> b` is a dependency, and `a ~> b` is a dev-dependency.
-    pub(crate) fn drawn(lines: &[&str]) -> Self {
+    pub(crate) fn from_graph(lines: &[&str]) -> Self {
         let mut workspace = Self::default();
         for line in lines {
             let arrow = if line.contains("~>") { "~>" } else { "->" };
-            let places: Vec<usize> = line.split(arrow).map(|word| workspace.place_of(word.trim())).collect();
+            let places: Vec<usize> =
+                line.split(arrow).map(|word| workspace.find_or_add_package(word.trim())).collect();
             for pair in places.windows(2) {
                 workspace.edges.push(Edge { from: pair[0], to: pair[1], dev: arrow == "~>" });
             }
@@ -169,7 +171,7 @@ impl Workspace {
         Self { files: files.iter().map(file).collect(), ..Self::default() }
     }
 
-    fn place_of(&mut self, word: &str) -> usize {
+    fn find_or_add_package(&mut self, word: &str) -> usize {
         let folder = (word.contains('/') || word == "xtask").then(|| word.to_owned());
         let folder_name = word.rsplit('/').next().unwrap_or(word);
         let prefixed = word.contains('/') && !word.starts_with("apps/");

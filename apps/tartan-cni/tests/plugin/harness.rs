@@ -16,12 +16,12 @@ use tartan_rpc::{Client, Handler, Server, Serving};
 use tempfile::TempDir;
 
 /// Exit code and standard output of one run of the plugin.
-pub(crate) struct Ran {
+pub(crate) struct PluginOutput {
     pub(crate) code: i32,
     pub(crate) stdout: String,
 }
 
-impl Ran {
+impl PluginOutput {
     /// Asserts that the plugin failed, and returns the CNI error code and message.
     pub(crate) fn error(&self) -> (u64, String) {
         assert_eq!(self.code, 1, "{}", self.stdout);
@@ -66,12 +66,12 @@ impl Call {
         self
     }
 
-    pub(crate) fn run(self) -> Ran {
+    pub(crate) fn run(self) -> PluginOutput {
         self.run_from(Path::new(PLUGIN))
     }
 
     /// Runs the copy of the plugin at the given path.
-    pub(crate) fn run_from(self, plugin: &Path) -> Ran {
+    pub(crate) fn run_from(self, plugin: &Path) -> PluginOutput {
         run(Command::new(plugin).env_clear().envs(self.variables), &self.input)
     }
 }
@@ -80,23 +80,23 @@ impl Call {
 pub(crate) const PLUGIN: &str = env!("CARGO_BIN_EXE_tartan-cni");
 
 /// Runs the command with `input` on standard input. Asserts that standard error is empty, because podman shows it to the user.
-pub(crate) fn run(command: &mut Command, input: &[u8]) -> Ran {
+pub(crate) fn run(command: &mut Command, input: &[u8]) -> PluginOutput {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().unwrap();
     // Ignore write errors: the plugin closes the pipe when the input exceeds its size limit.
     child.stdin.take().unwrap().write_all(input).ok();
     let output = child.wait_with_output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
-    Ran { code: output.status.code().unwrap(), stdout: String::from_utf8(output.stdout).unwrap() }
+    PluginOutput { code: output.status.code().unwrap(), stdout: String::from_utf8(output.stdout).unwrap() }
 }
 
 /// Request handler of the mock agent. Returns prepared answers and records the requests.
-struct Prepared {
+struct MockHandler {
     answer: Box<dyn Fn(&Request) -> Answer + Send + Sync>,
     asked: Mutex<Vec<(Request, Option<u64>)>>,
 }
 
-impl Handler for Prepared {
+impl Handler for MockHandler {
     fn handle(&self, request: Request, netns: Option<OwnedFd>, _: Client) -> Answer {
         let netns = netns.map(|netns| fs::File::from(netns).metadata().unwrap().ino());
         let answer = (self.answer)(&request);
@@ -107,7 +107,7 @@ impl Handler for Prepared {
 
 pub(crate) struct Agent {
     folder: TempDir,
-    handler: Arc<Prepared>,
+    handler: Arc<MockHandler>,
     _serving: Serving,
 }
 
@@ -150,8 +150,8 @@ impl Agent {
 fn serve(
     answer: impl Fn(&Request) -> Answer + Send + Sync + 'static,
     socket: &Path,
-) -> (Arc<Prepared>, Serving) {
-    let handler = Arc::new(Prepared { answer: Box::new(answer), asked: Mutex::default() });
+) -> (Arc<MockHandler>, Serving) {
+    let handler = Arc::new(MockHandler { answer: Box::new(answer), asked: Mutex::default() });
     let server = Server::bind(socket).unwrap();
     (handler.clone(), server.serve(handler).unwrap())
 }

@@ -159,7 +159,7 @@ fn add_in_version_1_1_0() {
 }
 
 #[test]
-fn add_behind_another_plugin_keeps_its_work_and_shifts_ours() {
+fn add_after_another_plugin_appends_to_its_result() {
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let mut conf = agent.conf("1.0.0");
     conf["dns"] = json!({"nameservers": ["10.96.0.10"], "search": ["cluster.local"]});
@@ -232,7 +232,7 @@ fn add_behind_another_plugin_keeps_its_work_and_shifts_ours() {
 }
 
 #[test]
-fn add_tells_the_agent_who_and_where() {
+fn add_sends_pod_and_network_to_the_agent() {
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let mut conf = agent.conf("1.0.0");
     conf["args"] = json!({"cni": {"labels": [{"key": "app", "value": "web"}]}});
@@ -257,7 +257,7 @@ fn add_tells_the_agent_who_and_where() {
 }
 
 #[test]
-fn del_says_nothing_and_needs_no_namespace() {
+fn del_prints_nothing_and_needs_no_namespace() {
     let agent = Agent::answering(Answer::Ok(Value::Null));
     for netns in ["", "/run/netns/that-is-gone"] {
         let ran = Call::new("DEL", &agent.conf("0.4.0")).with("CNI_NETNS", netns).run();
@@ -277,7 +277,7 @@ fn a_del_whose_pod_is_not_known_names_the_container() {
 }
 
 #[test]
-fn an_agent_that_cannot_serve_now_is_to_be_tried_again() {
+fn unready_agent_gives_try_again() {
     let (agent, netns) = (Agent::failing(FailureCode::TryAgain, "no block is held yet"), Netns::new());
     let ran = Call::new("ADD", &agent.conf("1.1.0")).with("CNI_NETNS", netns.text()).run();
     assert_eq!(ran.code, 1);
@@ -291,7 +291,7 @@ fn an_agent_that_cannot_serve_now_is_to_be_tried_again() {
 }
 
 #[test]
-fn the_agents_refusals_have_their_codes() {
+fn agent_errors_map_to_cni_codes() {
     let netns = Netns::new();
     for (code, expected) in [(FailureCode::Invalid, 7), (FailureCode::Kernel, 101), (FailureCode::Store, 11)]
     {
@@ -305,7 +305,7 @@ fn the_agents_refusals_have_their_codes() {
 }
 
 #[test]
-fn status_is_silent_or_says_why_not() {
+fn status_prints_nothing_or_the_reason_for_unreadiness() {
     let ready = Agent::answering(Answer::Ok(Value::Null));
     let ran =
         Call::new("STATUS", &ready.conf("1.1.0")).without("CNI_CONTAINERID").without("CNI_IFNAME").run();
@@ -320,7 +320,7 @@ fn status_is_silent_or_says_why_not() {
 }
 
 #[test]
-fn version_lists_what_is_spoken() {
+fn version_lists_supported_versions() {
     let ran = Call::new("VERSION", &json!({"cniVersion": "0.2.0"})).without("CNI_CONTAINERID").run();
     assert_eq!(ran.code, 0);
     insta::assert_snapshot!(ran.stdout, @r#"
@@ -339,7 +339,7 @@ fn version_lists_what_is_spoken() {
 }
 
 #[test]
-fn versions_that_are_not_spoken_have_code_1() {
+fn unsupported_versions_have_code_1() {
     for version in ["0.2.0", "2.0.0", "1.0", "", "banana"] {
         assert_eq!(Call::new("ADD", &conf(version, "/s")).run().error().0, 1, "{version}");
     }
@@ -349,7 +349,7 @@ fn versions_that_are_not_spoken_have_code_1() {
 }
 
 #[test]
-fn input_that_is_no_configuration_is_refused() {
+fn malformed_input_is_refused() {
     let conf = conf("1.0.0", "/s");
     let run = |input: Vec<u8>| Call::new("ADD", &conf).input(input).run().error();
     for garbage in ["", "garbage", "{", "{\"cniVersion\":\"1.0.0\"", "\u{0}"] {
@@ -373,7 +373,7 @@ fn input_that_is_no_configuration_is_refused() {
 }
 
 #[test]
-fn values_that_do_not_fit_have_code_7() {
+fn invalid_values_have_code_7() {
     let changed = |key: &str, value: Value| {
         let mut conf = conf("1.0.0", "/s");
         conf[key] = value;
@@ -441,7 +441,7 @@ fn a_path_that_is_no_network_namespace_is_refused() {
 }
 
 #[test]
-fn an_agent_that_hangs_up_is_to_be_tried_again() {
+fn agent_that_closes_the_connection_gives_try_again() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("s");
     let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();

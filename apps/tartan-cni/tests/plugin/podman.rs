@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tartan_rpc::DelQueue;
 
-use crate::harness::{Agent, Netns, PLUGIN, Ran, added, run};
+use crate::harness::{Agent, Netns, PLUGIN, PluginOutput, added, run};
 
-fn call(words: &[&str], input: &Value) -> Ran {
+fn call(words: &[&str], input: &Value) -> PluginOutput {
     run(Command::new(PLUGIN).env_clear().args(words), input.to_string().as_bytes())
 }
 
 /// Asserts that the plugin failed, and returns its error message.
 #[track_caller]
-fn error(ran: &Ran) -> String {
+fn error(ran: &PluginOutput) -> String {
     assert_eq!(ran.code, 1, "{}", ran.stdout);
     let answer: Value = serde_json::from_str(&ran.stdout).unwrap();
     assert_eq!(answer.as_object().unwrap().len(), 1, "{answer}");
@@ -38,7 +38,7 @@ fn container(socket: &Path) -> Value {
 }
 
 #[test]
-fn setup_removes_what_was_and_adds() {
+fn setup_deletes_stale_interface_before_adding() {
     let agent = Agent::choosing(|request| match request {
         Request::Del(_) => {
             Answer::Error(Failure { code: FailureCode::NotFound, message: "no such interface".into() })
@@ -125,7 +125,7 @@ fn refusals_name_the_reason() {
 }
 
 #[test]
-fn a_teardown_without_an_agent_is_left_for_the_next_one() {
+fn teardown_without_an_agent_is_queued() {
     let agent = Agent::answering(Answer::Ok(Value::Null));
     let teardown = |socket: &Path| {
         let ran = call(&["teardown", "/run/netns/that-is-gone"], &container(socket));

@@ -13,7 +13,7 @@ use tartan_api::cni::Del;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tartan_rpc::DelQueue;
 
-use crate::harness::{Agent, Call, Netns, PLUGIN, Ran, added, conf};
+use crate::harness::{Agent, Call, Netns, PLUGIN, PluginOutput, added, conf};
 
 fn result(netns: &Netns) -> Value {
     json!({
@@ -30,7 +30,7 @@ fn ok() -> Agent {
 }
 
 #[test]
-fn check_tells_the_agent_what_the_runtime_was_told() {
+fn check_sends_the_previous_result_to_the_agent() {
     let (agent, netns) = (ok(), Netns::new());
     for version in ["0.4.0", "1.0.0", "1.1.0"] {
         let mut conf = agent.conf(version);
@@ -68,7 +68,7 @@ fn check_needs_version_0_4_0_and_a_result_that_lists_the_interface() {
 }
 
 #[test]
-fn check_says_what_differs_and_the_rest_in_details() {
+fn check_reports_first_difference_in_msg_and_others_in_details() {
     let netns = Netns::new();
     let agent = Agent::failing(
         FailureCode::Differs,
@@ -94,7 +94,7 @@ fn check_says_what_differs_and_the_rest_in_details() {
 }
 
 #[test]
-fn gc_tells_the_agent_what_stays() {
+fn gc_sends_valid_attachments_to_the_agent() {
     let agent = ok();
     let gc = |key: &str, list: Value| {
         let mut conf = agent.conf("1.1.0");
@@ -115,7 +115,7 @@ fn gc_tells_the_agent_what_stays() {
 }
 
 #[test]
-fn gc_without_a_list_or_with_a_wrong_one_takes_nothing_away() {
+fn gc_with_missing_or_invalid_list_removes_nothing() {
     let agent = ok();
     let gc = |version: &str, list: Option<Value>| {
         let mut conf = agent.conf(version);
@@ -140,7 +140,7 @@ fn gc_without_a_list_or_with_a_wrong_one_takes_nothing_away() {
 
 /// An upgrade replaces the plugin first, so a new plugin must work with an older agent.
 #[test]
-fn an_agent_of_before_is_asked_without_the_uid() {
+fn add_is_retried_without_uid_for_an_older_agent() {
     let unknown = |field: &str| {
         let message = format!(
             "the request cannot be read: unknown field `{field}`, expected one of `key`, `pod`; are both programs of the same release?"
@@ -167,7 +167,7 @@ fn an_agent_of_before_is_asked_without_the_uid() {
 }
 
 #[test]
-fn addresses_that_are_asked_for_reach_the_agent() {
+fn requested_addresses_reach_the_agent() {
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let add = |args: Value, runtime: Value| {
         let mut conf = agent.conf("1.0.0");
@@ -195,7 +195,7 @@ fn addresses_that_are_asked_for_reach_the_agent() {
 }
 
 #[test]
-fn what_is_not_supported_is_refused_by_key_and_value() {
+fn unsupported_settings_are_refused_with_key_and_value() {
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let add = |key: &str, value: Value| {
         let mut conf = agent.conf("1.0.0");
@@ -214,7 +214,7 @@ fn what_is_not_supported_is_refused_by_key_and_value() {
 }
 
 #[test]
-fn an_interface_of_a_plugin_before_is_not_made_again() {
+fn add_refuses_an_interface_that_an_earlier_plugin_created() {
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let mut conf = agent.conf("1.0.0");
     conf["prevResult"] = result(&netns);
@@ -228,7 +228,7 @@ fn an_interface_of_a_plugin_before_is_not_made_again() {
 }
 
 #[test]
-fn a_del_is_done_whatever_else_the_configuration_says() {
+fn del_ignores_invalid_fields_that_it_does_not_need() {
     let agent = ok();
     for (key, value) in
         [("prevResult", json!(7)), ("args", json!("x")), ("network", json!("../..")), ("name", json!(1))]
@@ -273,7 +273,7 @@ fn an_agent_that_restarts_is_waited_for() {
 }
 
 #[test]
-fn an_agent_that_stays_away_is_not_waited_for_for_ever() {
+fn waiting_for_a_missing_agent_times_out() {
     let conf = conf("1.1.0", "/nonexistent/s");
     assert_eq!(Call::new("VERSION", &conf).run().code, 0);
     let timed = |command: &str| {
@@ -291,7 +291,7 @@ fn an_agent_that_stays_away_is_not_waited_for_for_ever() {
 
 /// The DEL succeeds so that the runtime can finish deleting the pod. The next agent removes the interface.
 #[test]
-fn a_del_without_an_agent_is_left_for_the_next_one() {
+fn del_without_an_agent_is_queued() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("tartand.sock");
     let ran = Call::new("DEL", &conf("1.1.0", socket.to_str().unwrap())).run();
@@ -303,7 +303,7 @@ fn a_del_without_an_agent_is_left_for_the_next_one() {
 
 /// Runs a DEL with a temporary copy of the plugin, against an agent that is shutting down. `meanwhile` is called with the
 /// copy's path on each request.
-fn del_while(meanwhile: impl Fn(&Path) + Send + Sync + 'static) -> (Ran, Agent) {
+fn del_while(meanwhile: impl Fn(&Path) + Send + Sync + 'static) -> (PluginOutput, Agent) {
     let folder = tempfile::tempdir().unwrap();
     let plugin = folder.path().join("tartan-cni");
     install(&plugin);
@@ -332,7 +332,7 @@ fn a_del_that_outlives_an_uninstall_leaves_nothing() {
 }
 
 #[test]
-fn a_del_that_outlives_an_upgrade_is_left_for_the_next_agent() {
+fn del_during_an_upgrade_is_queued() {
     let once = Once::new();
     let (ran, agent) = del_while(move |plugin| once.call_once(|| install(plugin)));
     assert_eq!((ran.code, DelQueue::beside(&agent.socket()).list().len()), (0, 1));
@@ -340,7 +340,7 @@ fn a_del_that_outlives_an_upgrade_is_left_for_the_next_agent() {
 
 /// podman and nerdctl restart a container under the same ID, so an old queued DEL would delete the new interface.
 #[test]
-fn a_del_that_was_left_does_not_meet_the_next_interface() {
+fn add_removes_queued_del_of_the_same_interface() {
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let queue = DelQueue::beside(&agent.socket());
     for container in ["c0ffee", "decaf"] {
@@ -354,7 +354,7 @@ fn a_del_that_was_left_does_not_meet_the_next_interface() {
 }
 
 #[test]
-fn a_del_that_an_agent_refuses_is_left_to_the_runtime() {
+fn del_that_the_agent_refuses_fails_and_is_not_queued() {
     let agent = Agent::failing(FailureCode::Kernel, "cannot shut it");
     let conf = agent.conf("1.1.0");
     assert_eq!(Call::new("DEL", &conf).run().code, 1);

@@ -38,10 +38,10 @@ The output also lists known faults on the client's and the server's node. On the
 pub(crate) struct ExplainArgs {
     /// The client: [NAMESPACE/]POD, a workload, an address, or node:NAME
     #[arg(value_name = "SRC")]
-    pub(crate) source: Typed<Party>,
+    pub(crate) source: PeerArg<Party>,
     /// The server, with its port: [NAMESPACE/]POD:PORT, SERVICE:PORT, ADDRESS:PORT, [ADDRESS]:PORT or node:NAME:PORT
     #[arg(value_name = "DST[:PORT]")]
-    pub(crate) destination: Typed<Target>,
+    pub(crate) destination: PeerArg<Target>,
     /// The namespace of pods that are given without one [default: default]
     #[arg(short, long, value_name = "NAMESPACE")]
     pub(crate) namespace: Option<Name>,
@@ -67,20 +67,20 @@ pub(crate) struct ExplainArgs {
 
 /// A client or server as given on the command line, before `--namespace` is applied.
 #[derive(Debug, Clone)]
-pub(crate) struct Typed<T> {
+pub(crate) struct PeerArg<T> {
     end: T,
     /// True if the argument includes a namespace, as in `shop/web`.
     has_namespace: bool,
 }
 
-impl<T: FromStr> FromStr for Typed<T> {
+impl<T: FromStr> FromStr for PeerArg<T> {
     type Err = T::Err;
-    fn from_str(text: &str) -> Result<Typed<T>, T::Err> {
-        Ok(Typed { end: text.parse()?, has_namespace: text.contains('/') })
+    fn from_str(text: &str) -> Result<PeerArg<T>, T::Err> {
+        Ok(PeerArg { end: text.parse()?, has_namespace: text.contains('/') })
     }
 }
 
-impl Typed<Party> {
+impl PeerArg<Party> {
     /// Returns the client or server. A pod that was given without a namespace is placed in `namespace`.
     pub(crate) fn within(self, namespace: Option<&Name>) -> Party {
         match (self.end, namespace.filter(|_| !self.has_namespace)) {
@@ -90,7 +90,7 @@ impl Typed<Party> {
     }
 }
 
-impl Typed<Target> {
+impl PeerArg<Target> {
     /// Returns the argument as a DNS name, if it contains a dot and no namespace. A pod with the same name takes precedence.
     pub(crate) fn dns_name(&self) -> Option<tartan_model::DomainName> {
         let Party::Pod(PodName { name, .. }) = &self.end.party else { return None };
@@ -100,7 +100,7 @@ impl Typed<Target> {
     /// Returns the server. A pod that was given without a namespace is placed in `namespace`.
     pub(crate) fn within(self, namespace: Option<&Name>) -> Target {
         let Target { party, port } = self.end;
-        Target { party: Typed { end: party, has_namespace: self.has_namespace }.within(namespace), port }
+        Target { party: PeerArg { end: party, has_namespace: self.has_namespace }.within(namespace), port }
     }
 }
 
@@ -215,7 +215,7 @@ pub(crate) struct GraphArgs {
     namespace: Option<Name>,
     /// Show only connections from or to this pod
     #[arg(long, value_name = "[NAMESPACE/]POD")]
-    pod: Option<Typed<Party>>,
+    pod: Option<PeerArg<Party>>,
     /// Also show connections that are allowed by default, without a rule
     #[arg(long)]
     pub(crate) all: bool,

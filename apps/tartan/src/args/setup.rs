@@ -40,7 +40,7 @@ pub(crate) struct Init {
     #[arg(short, long)]
     pub(crate) yes: bool,
     #[command(flatten)]
-    pub(crate) places: SetupPlaces,
+    pub(crate) places: SetupPaths,
 }
 
 /// The arguments of `tartan join`.
@@ -69,7 +69,7 @@ pub(crate) struct Join {
     #[arg(long, value_name = "TEXT", requires = "store")]
     pub(crate) etcd_ca_text: Option<String>,
     #[command(flatten)]
-    pub(crate) places: SetupPlaces,
+    pub(crate) places: SetupPaths,
 }
 
 /// The subcommands of `tartan network`.
@@ -97,7 +97,7 @@ pub(crate) enum NetworkVerb {
 
 /// Paths of the files that `init` and `join` write.
 #[derive(Debug, Args)]
-pub(crate) struct SetupPlaces {
+pub(crate) struct SetupPaths {
     /// The agent's configuration [default: /etc/tartan/tartand.toml]
     #[arg(long, env = "TARTAN_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,

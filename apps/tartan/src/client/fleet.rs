@@ -20,7 +20,7 @@ use crate::output::say;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const NO_AGENT: &str = "no agent is running";
 /// Maximum number of agents that are queried in parallel. Each request may start a process.
-const AT_ONCE: usize = 32;
+const MAX_PARALLEL_REQUESTS: usize = 32;
 /// How long the search for one agent waits for an answer before it also asks the next agent.
 const NEXT_AGENT_DELAY: Duration = Duration::from_secs(2);
 /// How long the list of agents is cached. In Kubernetes, building the list takes three kubectl calls.
@@ -173,7 +173,7 @@ impl Fleet {
         ask: impl Fn(&Agent) -> Result<T> + Clone + Send + 'static,
     ) -> Result<Replies<T>> {
         let mut replies = Replies { by_node: Vec::new(), first: None, errors: BTreeMap::new() };
-        for batch in self.agents()?.chunks(AT_ONCE) {
+        for batch in self.agents()?.chunks(MAX_PARALLEL_REQUESTS) {
             let deadline = Instant::now() + self.timeout;
             let start = |(name, agent): &(String, Result<Arc<Agent>, String>)| {
                 let agent = agent.clone().map_err(|reason| unavailable(format!("{NO_AGENT}: {reason}")))?;

@@ -39,21 +39,21 @@ fn derive(object: &mut Value, field: &str, source: &str, convert: impl Fn(&Value
 
 /// Returns true if an agent has refused a request that its release does not know.
 pub(crate) fn is_unknown_request(error: &anyhow::Error) -> bool {
-    says(error, "unknown variant")
+    message_contains(error, "unknown variant")
 }
 
 /// Returns true if an agent has refused a request because one of its objects has an unknown kind.
 pub(crate) fn has_unknown_object(error: &anyhow::Error) -> bool {
-    says(error, "untagged enum Object")
+    message_contains(error, "untagged enum Object")
 }
 
 /// Returns true if an agent has refused a request because it does not support Services.
-pub(crate) fn knows_no_services(error: &anyhow::Error) -> bool {
-    says(error, "unknown variant `Service`")
+pub(crate) fn lacks_service_support(error: &anyhow::Error) -> bool {
+    message_contains(error, "unknown variant `Service`")
 }
 
 /// Returns true if the agent's error message contains `words`. Older agents have no error codes for unsupported requests, only
 /// serde's messages.
-fn says(error: &anyhow::Error, words: &str) -> bool {
+fn message_contains(error: &anyhow::Error, words: &str) -> bool {
     error.downcast_ref::<Failure>().is_some_and(|failure| failure.message.contains(words))
 }

@@ -17,7 +17,7 @@ use crate::output::say;
 /// The code of the condition that is reported when no network enforces policies.
 const UNENFORCED: &str = "PoliciesNotEnforced";
 /// The policy kinds that apply only to pods, and so are enforced only in networks with `policy: true`.
-const POLICIES_OF_PODS: [ObjectKind; 5] = [
+const POD_POLICY_KINDS: [ObjectKind; 5] = [
     ObjectKind::NetworkPolicy,
     ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy),
     ObjectKind::Policy(PolicyObjectKind::ClusterNetworkPolicy),
@@ -25,9 +25,9 @@ const POLICIES_OF_PODS: [ObjectKind; 5] = [
     ObjectKind::Policy(PolicyObjectKind::BaselineAdminNetworkPolicy),
 ];
 /// The kind of Istio's policies, which are also enforced by networks with `serviceMesh: true`.
-const OF_ISTIO: ObjectKind = ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);
+const ISTIO_POLICY_KIND: ObjectKind = ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);
 /// Codes of transient conditions, which `apply` does not warn about: work in progress, and the state of sessions and probes.
-const PASSING: [&str; 17] = [
+const TRANSIENT_CONDITIONS: [&str; 17] = [
     "BgpSessionDown",
     "Isolated",
     "JoinWaits",
@@ -61,8 +61,8 @@ pub(crate) fn apply(
 ) -> Result<()> {
     older_nodes::check(agent, &objects)?;
     let kinds: Vec<ObjectKind> = objects.iter().map(Object::kind).collect();
-    let has_policy = kinds.iter().any(|kind| POLICIES_OF_PODS.contains(kind));
-    let before = if objects.iter().any(is_about_networks) { conditions(agent) } else { None };
+    let has_policy = kinds.iter().any(|kind| POD_POLICY_KINDS.contains(kind));
+    let before = if objects.iter().any(may_cause_conditions) { conditions(agent) } else { None };
     crate::commands::policy::warn_of_unmatched(agent, &objects);
     let outages = outages(agent, &objects);
     // The warnings appear in the confirmation prompt if there is one. Otherwise they are printed after the objects are
@@ -77,7 +77,7 @@ pub(crate) fn apply(
     let settled = if waits { agent.wait_for_all() } else { Ok(()) };
     if let Some(before) = before {
         let mut after = conditions(agent).unwrap_or_default();
-        after.retain(|it| !before.contains(it) && !PASSING.contains(&it.code.as_str()));
+        after.retain(|it| !before.contains(it) && !TRANSIENT_CONDITIONS.contains(&it.code.as_str()));
         after.retain(|it| outages.iter().all(|outage| outage.code != it.code));
         // Unenforced policies get their own warning below.
         after.retain(|it| !has_policy || it.code != UNENFORCED);
@@ -85,14 +85,14 @@ pub(crate) fn apply(
     }
     settled?;
     if waits {
-        ask_whether_known(agent, &kinds)?;
+        check_kinds_are_supported(agent, &kinds)?;
     }
     if has_policy {
         let warning =
             "policies are not enforced: no network has `policy: true`; set it in the ClusterNetwork";
         warn_unless_any(agent, |network| network.policy, warning)?;
     }
-    if kinds.contains(&OF_ISTIO) {
+    if kinds.contains(&ISTIO_POLICY_KIND) {
         let warning = "only Istio enforces AuthorizationPolicies: no network has `serviceMesh: true`";
         warn_unless_any(agent, |network| network.service_mesh, warning)?;
     }
@@ -112,14 +112,14 @@ fn outages(agent: &Agent, objects: &[Object]) -> Vec<ConditionRow> {
 
 /// Returns true if applying the object can cause new conditions on this node. That is not expected of Namespaces and of
 /// namespaced Kubernetes objects such as NetworkPolicies.
-fn is_about_networks(object: &Object) -> bool {
+fn may_cause_conditions(object: &Object) -> bool {
     let kind = object.kind();
     matches!(kind, ObjectKind::Policy(_)) || !kind.is_namespaced() && kind != ObjectKind::Namespace
 }
 
 /// Fails if a live node runs a release that does not support one of these kinds. Older agents ignore objects of unknown kinds
 /// and still confirm the change. Services are exempt, because those agents support no policy that refers to a Service.
-fn ask_whether_known(agent: &Agent, kinds: &[ObjectKind]) -> Result<()> {
+fn check_kinds_are_supported(agent: &Agent, kinds: &[ObjectKind]) -> Result<()> {
     let kinds: Vec<ObjectKind> = kinds.iter().copied().filter(|kind| *kind != SERVICE).collect();
     if kinds.iter().all(|kind| kind.generation() == 0) {
         return Ok(());

@@ -24,7 +24,7 @@ use crate::commands::secrets::{Secrets, configuration};
 use crate::output::json;
 
 /// Maximum number of bytes that are included from one file (4 MiB). A longer file is cut at the start.
-const MOST: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Kernel tables that are read directly from `/proc/net` (proc(5)).
 const TABLES: [&str; 6] = ["dev", "route", "ipv6_route", "if_inet6", "arp", "snmp"];
 
@@ -79,12 +79,12 @@ pub(crate) fn gather(place: &Place) -> Vec<Part> {
         {
             silent = Some(error.to_string());
         }
-        parts.push(had(&format!("{name}.json"), answer));
+        parts.push(part_or_error(&format!("{name}.json"), answer));
     }
-    parts.push(had("tartand.toml", configuration(&place.config)));
+    parts.push(part_or_error("tartand.toml", configuration(&place.config)));
     parts.extend(kernel(place));
     if let Some(log) = &place.log {
-        parts.push(had("tartand.log", end_of(log)));
+        parts.push(part_or_error("tartand.log", read_tail(log)));
     }
     for part in &mut parts {
         part.text = secrets.without(&part.text);
@@ -123,7 +123,7 @@ fn part(name: &str, text: String) -> Part {
     Part { name: name.into(), text }
 }
 
-fn had(name: &str, text: Result<String>) -> Part {
+fn part_or_error(name: &str, text: Result<String>) -> Part {
     match text {
         Ok(text) => part(name, text),
         Err(error) => part(&format!("{name}.missing"), format!("{error:#}\n")),
@@ -163,27 +163,29 @@ fn kernel(place: &Place) -> Vec<Part> {
         Err(error) => vec![part("kernel/ours.json.missing", format!("{error:#}\n"))],
     };
     let tables = netns::run_in(netns.as_fd(), || {
-        TABLES.map(|table| (table, end_of(&Path::new("/proc/thread-self/net").join(table))))
+        TABLES.map(|table| (table, read_tail(&Path::new("/proc/thread-self/net").join(table))))
     });
     match tables {
         Ok(tables) => {
-            parts.extend(tables.into_iter().map(|(table, text)| had(&format!("kernel/{table}.txt"), text)));
+            parts.extend(
+                tables.into_iter().map(|(table, text)| part_or_error(&format!("kernel/{table}.txt"), text)),
+            );
         }
         Err(error) => parts.push(part("kernel/tables.missing", format!("{error}\n"))),
     }
     parts
 }
 
-/// Reads the last `MOST` bytes of a file.
-fn end_of(path: &Path) -> Result<String> {
+/// Reads the last `MAX_FILE_BYTES` bytes of a file.
+fn read_tail(path: &Path) -> Result<String> {
     let cannot = || format!("cannot read {}", path.display());
     let mut file = File::open(path).with_context(cannot)?;
     let length = file.metadata().with_context(cannot)?.len();
-    if length > MOST {
-        file.seek(SeekFrom::Start(length - MOST)).with_context(cannot)?;
+    if length > MAX_FILE_BYTES {
+        file.seek(SeekFrom::Start(length - MAX_FILE_BYTES)).with_context(cannot)?;
     }
     let mut bytes = Vec::new();
-    let read: io::Result<usize> = file.take(MOST).read_to_end(&mut bytes);
+    let read: io::Result<usize> = file.take(MAX_FILE_BYTES).read_to_end(&mut bytes);
     read.with_context(cannot)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

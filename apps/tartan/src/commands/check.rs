@@ -97,7 +97,8 @@ pub(crate) fn connectivity(agent: &Agent, peers: Vec<NodeName>) -> Result<(Vec<C
     let others = nodes.iter().filter(|node| node.alive && !node.this && !node.blocks.is_empty());
     let wanted: Vec<&NodeName> =
         if named.is_empty() { others.map(|node| &node.name).collect() } else { named.iter().collect() };
-    let missing: Vec<String> = wanted.into_iter().flat_map(|name| without_way(&nodes, name, &rows)).collect();
+    let missing: Vec<String> =
+        wanted.into_iter().flat_map(|name| missing_paths(&nodes, name, &rows)).collect();
     for what in &missing {
         say(format_args!("error: there is no path {what} to probe; for details, run: tartan peers"));
     }
@@ -107,7 +108,7 @@ pub(crate) fn connectivity(agent: &Agent, peers: Vec<NodeName>) -> Result<(Vec<C
 
 /// Describes the paths to a node that are missing from `rows`: all of them, or those of an address family in which both nodes
 /// have blocks. Networks are not distinguished: one path per family, in any network, is enough.
-fn without_way(nodes: &[NodeRow], name: &NodeName, rows: &[CheckRow]) -> Vec<String> {
+fn missing_paths(nodes: &[NodeRow], name: &NodeName, rows: &[CheckRow]) -> Vec<String> {
     let ways: Vec<Family> =
         rows.iter().filter(|row| row.node == *name).map(|row| Family::of(row.remote)).collect();
     if ways.is_empty() {

@@ -11,11 +11,11 @@ use tartan_objects::object::{Object, ObjectKind};
 
 use crate::client::agent::{Agent, is_not_found};
 use crate::client::fleet::agent;
-use crate::client::older_agent::knows_no_services;
+use crate::client::older_agent::lacks_service_support;
 use crate::client::target::Shared;
 use crate::commands::get::{checked_name, suggesting};
 use crate::input::files;
-use crate::input::manifest::Reading;
+use crate::input::manifest::ReadOptions;
 use crate::input::prompt::{Prompt, pods};
 use crate::output::say;
 use crate::output::table;
@@ -32,7 +32,7 @@ pub(crate) fn one(
     let agent = agent(shared)?;
     prompt.confirm(|| consequences(&agent, &[(kind, name.clone())]))?;
     let outcome = agent.ask::<Applied>(&Request::Delete { kind, name: name.clone() });
-    if let Some(note) = what_stays(&agent, kind, &name) {
+    if let Some(note) = still_exists_note(&agent, kind, &name) {
         say(format_args!("note: {note}"));
     }
     let applied = outcome.map_err(|error| suggesting(error, &agent, kind, Some(&name)))?;
@@ -47,7 +47,7 @@ pub(crate) fn all(
     prompt: Prompt,
 ) -> Result<ExitCode> {
     let agent = agent(shared)?;
-    each(shared, &agent, &files::read(files, &Reading { namespace, ..Reading::default() })?, prompt)
+    each(shared, &agent, &files::read(files, &ReadOptions { namespace, ..ReadOptions::default() })?, prompt)
 }
 
 /// Deletes all objects of a kind, in one namespace if one is given and the kind has namespaces.
@@ -75,7 +75,7 @@ fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> R
     for (kind, name) in names {
         match agent.ask::<Applied>(&Request::Delete { kind, name: name.clone() }) {
             Ok(applied) => deleted.push(applied),
-            Err(error) if is_not_found(&error) || knows_no_services(&error) => {
+            Err(error) if is_not_found(&error) || lacks_service_support(&error) => {
                 say(format_args!("{kind} {name} does not exist"));
             }
             Err(error) => {
@@ -148,7 +148,7 @@ fn count_pods(agent: &Agent, is_affected: impl Fn(&ClusterEndpointRow) -> bool) 
 }
 
 /// Returns a note that deleting a Node or Pod object does not remove the real node or pod.
-fn what_stays(agent: &Agent, kind: ObjectKind, name: &str) -> Option<String> {
+fn still_exists_note(agent: &Agent, kind: ObjectKind, name: &str) -> Option<String> {
     match kind {
         ObjectKind::Node => {
             let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes).ok()?;

@@ -14,7 +14,7 @@ use crate::client::fleet::agent;
 use crate::client::target::Shared;
 use crate::output::table;
 use crate::output::terminal::Terminal;
-use crate::output::{Output, json, offer, offer_text, print_text, say};
+use crate::output::{Output, json, print_text, say, try_print, try_print_text};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -61,10 +61,10 @@ pub(crate) fn follow(shared: &Shared) -> Result<()> {
     loop {
         std::thread::sleep(POLL_INTERVAL);
         let now: Vec<DeniedRow> = agent.ask(&Request::Denied)?;
-        let rows: Vec<DeniedRow> = now.iter().filter_map(|row| since(&before, row)).collect();
+        let rows: Vec<DeniedRow> = now.iter().filter_map(|row| increase_since(&before, row)).collect();
         let is_read = match shared.output {
-            Output::Json => offer(&rows.iter().map(json).collect::<Result<String>>()?)?,
-            Output::Table | Output::Wide | Output::Yaml => offer_text(&lines.next(&rows))?,
+            Output::Json => try_print(&rows.iter().map(json).collect::<Result<String>>()?)?,
+            Output::Table | Output::Wide | Output::Yaml => try_print_text(&lines.next(&rows))?,
         };
         if !is_read {
             return Ok(());
@@ -75,8 +75,8 @@ pub(crate) fn follow(shared: &Shared) -> Result<()> {
 
 /// Returns the increase of a row's counters since the previous poll, or `None` if there is none. A counter that was reset
 /// counts from zero.
-fn since(before: &[DeniedRow], row: &DeniedRow) -> Option<DeniedRow> {
-    let old = before.iter().find(|old| is_of_one(old, row));
+fn increase_since(before: &[DeniedRow], row: &DeniedRow) -> Option<DeniedRow> {
+    let old = before.iter().find(|old| is_same_counter(old, row));
     let old = old.filter(|old| old.packets <= row.packets && old.bytes <= row.bytes);
     let (packets, bytes) = old.map_or((0, 0), |old| (old.packets, old.bytes));
     let new = DeniedRow { packets: row.packets - packets, bytes: row.bytes - bytes, ..row.clone() };
@@ -85,7 +85,7 @@ fn since(before: &[DeniedRow], row: &DeniedRow) -> Option<DeniedRow> {
 
 /// Returns true if two rows count the same traffic. Ignores the owners of the addresses and the denying policy, which can
 /// change between polls.
-fn is_of_one(a: &DeniedRow, b: &DeniedRow) -> bool {
+fn is_same_counter(a: &DeniedRow, b: &DeniedRow) -> bool {
     match (&a.connection, &b.connection) {
         (None, None) => (&a.link, &a.reason) == (&b.link, &b.reason),
         (Some(a), Some(b)) => {

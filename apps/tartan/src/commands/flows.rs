@@ -18,7 +18,7 @@ use tartan_flows::rows::{EdgeRow, FlowRow};
 use tartan_flows::{Edge, Flow};
 
 pub(crate) use breakage::{Breakage, cut_host_connections};
-pub(crate) use cluster_log::{ClusterLog, Reach};
+pub(crate) use cluster_log::{ClusterLog, LogCoverage};
 use cluster_log::{NODE_TIMEOUT, millis};
 pub(crate) use pods::{CurrentPods, StagedVerdicts};
 pub(crate) use services::ServiceNames;

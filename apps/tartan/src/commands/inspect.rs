@@ -18,8 +18,8 @@ use crate::client::target::Shared;
 use crate::output::table::{self, Rows};
 
 /// A query function that several threads can run in parallel, each against a different agent.
-pub(crate) trait Question<T>: Fn(&Agent) -> Result<T> + Clone + Send + 'static {}
-impl<T, F: Fn(&Agent) -> Result<T> + Clone + Send + 'static> Question<T> for F {}
+pub(crate) trait AgentQuery<T>: Fn(&Agent) -> Result<T> + Clone + Send + 'static {}
+impl<T, F: Fn(&Agent) -> Result<T> + Clone + Send + 'static> AgentQuery<T> for F {}
 
 pub(crate) fn exit_code(is_success: bool) -> ExitCode {
     if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -36,7 +36,7 @@ pub(crate) fn rows<T: Rows + Serialize + DeserializeOwned + Send + 'static>(
 /// Shows the rows that a check finds. The exit code is 1 unless the check returns true for every node.
 pub(crate) fn findings<T: Rows + Serialize + Send + 'static>(
     shared: &Shared,
-    check: impl Question<(Vec<T>, bool)>,
+    check: impl AgentQuery<(Vec<T>, bool)>,
 ) -> Result<ExitCode> {
     if !shared.selects_many() {
         let (rows, is_well) = check(&agent(shared)?)?;

@@ -410,8 +410,8 @@ struct MatrixFlags {
     #[arg(long, default_value_t = 80)]
     port: u16,
     /// The protocol to test
-    #[arg(long, value_enum, default_value_t = Ask::Tcp)]
-    protocol: Ask,
+    #[arg(long, value_enum, default_value_t = ProbeProtocol::Tcp)]
+    protocol: ProbeProtocol,
     /// Test only this family [default: every family that both pods have must work]
     #[arg(long, value_enum)]
     family: Option<OneFamily>,
@@ -421,7 +421,7 @@ struct MatrixFlags {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Ask {
+enum ProbeProtocol {
     Tcp,
     Udp,
     Icmp,
@@ -463,12 +463,12 @@ impl From<OneFamily> for Family {
     }
 }
 
-impl From<Ask> for Protocol {
-    fn from(ask: Ask) -> Protocol {
+impl From<ProbeProtocol> for Protocol {
+    fn from(ask: ProbeProtocol) -> Protocol {
         match ask {
-            Ask::Tcp => Protocol::Tcp,
-            Ask::Udp => Protocol::Udp,
-            Ask::Icmp => Protocol::Icmp,
+            ProbeProtocol::Tcp => Protocol::Tcp,
+            ProbeProtocol::Udp => Protocol::Udp,
+            ProbeProtocol::Icmp => Protocol::Icmp,
         }
     }
 }
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_node_is_no_agent_to_ask() {
+    fn pod_add_parses_its_node_and_labels() {
         let (lab, _) = parse("pod add web --node n2 -n shop -l app=web -l tier=");
         let Verb::Pod(PodVerb::Add { node, labels, .. }) = lab.verb else { panic!() };
         assert_eq!(node, "n2");
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_changed_of_pods_and_of_namespaces() {
+    fn label_commands_parse_for_pods_and_namespaces() {
         let (lab, _) = parse("namespace label --name x shop team=blue old-");
         let Verb::Namespace(NamespaceVerb::Label { namespace, changes }) = lab.verb else { panic!() };
         let name = lab.name.unwrap().to_string();
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn every_definition_is_sound() {
+    fn clap_definitions_are_valid() {
         Cli::command().debug_assert();
     }
 }

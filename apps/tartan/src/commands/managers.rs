@@ -69,7 +69,7 @@ fn unmanaged_devices(line: &str) -> Option<bool> {
 pub(crate) fn warnings(root: &Path) -> Vec<String> {
     let is_eager = |manager: &&Manager| {
         let runs = manager.running.iter().any(|path| root.join(path).exists());
-        runs && !is_kept_away(root, manager)
+        runs && !excludes_tartan_interfaces(root, manager)
     };
     let eager = MANAGERS.iter().filter(is_eager);
     eager
@@ -80,7 +80,7 @@ pub(crate) fn warnings(root: &Path) -> Vec<String> {
 }
 
 /// Returns true if a manager's configuration excludes Tartan's interfaces. The last line that affects them wins.
-fn is_kept_away(root: &Path, manager: &Manager) -> bool {
+fn excludes_tartan_interfaces(root: &Path, manager: &Manager) -> bool {
     let mut is_excluded = false;
     for file in files(root, manager.settings) {
         // Treat an unreadable file as empty.
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_package_keeps_what_others_tell_networkmanager() {
+    fn packaged_config_appends_to_unmanaged_devices() {
         let file = include_str!("../../../../deploy/network/NetworkManager.conf");
         let line = file.lines().find(|line| line.starts_with("unmanaged-devices")).unwrap();
         assert!(line.starts_with("unmanaged-devices+="), "{line}");
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_networkmanager_replaces_those_before_it() {
+    fn later_unmanaged_devices_list_replaces_earlier_ones() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_that_run_are_named_until_they_are_kept_away() {
+    fn running_managers_cause_warnings_until_they_exclude_tartan() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);

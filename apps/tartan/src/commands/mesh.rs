@@ -21,8 +21,8 @@ use crate::input::files::BadInput;
 use crate::input::usage::Usage;
 
 /// How long [`connect`] keeps retrying while the node moves to another mesh.
-const MOVE: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(200);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Subcommands of `tartan mesh`.
 #[derive(Debug, Subcommand)]
@@ -103,7 +103,7 @@ pub(crate) struct PasswordArgs {
 /// Fails if no contact answers. Also fails if the contacts belong to a different mesh, unless `leave_mine` allows this node to
 /// leave its current mesh.
 pub(crate) fn connect(agent: &Agent, contacts: &[String], leave_mine: bool) -> Result<()> {
-    let until = Instant::now() + MOVE;
+    let until = Instant::now() + CONNECT_TIMEOUT;
     loop {
         let request = Request::MeshConnect { contacts: contacts.to_vec(), leave_mine };
         let Err(error) = agent.ask::<()>(&request) else { return Ok(()) };
@@ -114,7 +114,7 @@ pub(crate) fn connect(agent: &Agent, contacts: &[String], leave_mine: bool) -> R
         if !passes || Instant::now() >= until {
             return Err(error);
         }
-        sleep(LOOK);
+        sleep(POLL_INTERVAL);
     }
 }
 

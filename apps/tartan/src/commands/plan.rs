@@ -16,7 +16,7 @@ use crate::client::agent::Agent;
 use crate::client::fleet::agent;
 use crate::client::target::Shared;
 use crate::input::files;
-use crate::input::manifest::Reading;
+use crate::input::manifest::ReadOptions;
 use crate::output::terminal::Terminal;
 use crate::output::{say, table};
 
@@ -31,7 +31,7 @@ struct PlanRow<'a> {
 
 pub(crate) fn run(shared: &Shared, args: &PlanArgs) -> Result<ExitCode> {
     let (Some(from), Some(to)) = (&args.from, &args.to) else {
-        return of_objects(shared, &agent(shared)?, files::read(&args.files, &Reading::default())?, args);
+        return of_objects(shared, &agent(shared)?, files::read(&args.files, &ReadOptions::default())?, args);
     };
     let plan = policy::compare(from, to)?;
     shared.show(&plan, || table::comparison(&plan))?;

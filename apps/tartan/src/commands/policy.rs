@@ -165,17 +165,17 @@ pub(crate) fn test(
 ) -> Result<Vec<Difference>> {
     let expected = expected.iter().map(|file| expected::read(file)).collect::<Result<Vec<_>, BadInput>>()?;
     let judge = if objects.files.is_empty() {
-        Judge::Agent(agent()?)
+        Evaluator::Agent(agent()?)
     } else {
         let objects = files::read_offline(&objects.files)?;
         let site = OfflineCluster::new(&objects);
         expected.iter().for_each(|list| expected::warn_of_unknown_nodes(list, &objects, &site));
-        Judge::Site(Box::new(site))
+        Evaluator::Site(Box::new(site))
     };
     for list in expected {
         let found = list.iter().map(|one| one.compare(|asked| judge.ask(asked)));
         let found: Vec<Option<Difference>> = found.collect::<Result<_>>()?;
-        if let Judge::Site(site) = &judge {
+        if let Evaluator::Site(site) = &judge {
             expected::warn_of_unknown_addresses(&list, site);
         }
         if found.iter().any(Option::is_some) {
@@ -186,19 +186,19 @@ pub(crate) fn test(
 }
 
 /// Evaluates connections against policies, either through a running agent or offline from files.
-enum Judge {
+enum Evaluator {
     Agent(Agent),
     Site(Box<OfflineCluster>),
 }
 
-impl Judge {
+impl Evaluator {
     fn ask(&self, asked: &Explain) -> Result<(Verdict, Option<RuleName>)> {
         match self {
-            Judge::Agent(agent) => {
+            Evaluator::Agent(agent) => {
                 let told = agent.explain(asked)?;
                 Ok((told.verdict, told.rule))
             }
-            Judge::Site(site) => {
+            Evaluator::Site(site) => {
                 let told = site.explain(asked).map_err(|error| BadInput::File(error.to_string()))?;
                 let rule = told.decisive.map(|step| site.rule_name(&step.policy, step.rule));
                 Ok((told.verdict, rule))

@@ -41,13 +41,13 @@ struct Router {
 /// A peer group: the nodes that peer with one router address and share the same session settings.
 #[derive(Debug)]
 struct Group {
-    terms: Terms,
+    terms: SessionSettings,
     nodes: Vec<(NodeName, IpAddr)>,
 }
 
 /// Settings of a BGP session between a node and a router.
 #[derive(Debug, PartialEq, Eq)]
-struct Terms {
+struct SessionSettings {
     /// The router's address.
     router: IpAddr,
     /// The AS number that the nodes expect the router to have.
@@ -153,7 +153,7 @@ impl Cluster {
                         .into(),
                 ));
             }
-            ([], count) if count == 1 || self.are_of_one_router(routers.keys()) => {
+            ([], count) if count == 1 || self.belong_to_one_router(routers.keys()) => {
                 routers.keys().copied().collect()
             }
             ([], _) => {
@@ -172,17 +172,17 @@ impl Cluster {
         }
         let groups = self.groups(&addresses);
         let Some(first) = groups.first() else {
-            return Err(Usage(self.why_nobody_speaks_with(&addresses)));
+            return Err(Usage(self.explain_no_sessions(&addresses)));
         };
         if groups.iter().any(|group| group.terms.router_as != first.terms.router_as) {
-            return Err(Usage(several_ases(&groups)));
+            return Err(Usage(conflicting_as_message(&groups)));
         }
         Ok(Router { asn: first.terms.router_as, ranges: self.ranges(), groups })
     }
 
     /// Returns true if all these addresses belong to one router: their sessions are established, and report the same AS number
     /// and BGP identifier.
-    fn are_of_one_router<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> bool {
+    fn belong_to_one_router<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> bool {
         let identity = |address: &IpAddr| {
             let session = self.sessions.iter().find(|session| session.address == *address)?;
             Some((session.asn, session.router_id?))
@@ -192,13 +192,14 @@ impl Cluster {
     }
 
     /// Returns an error message that explains why no node would peer with any of these addresses.
-    fn why_nobody_speaks_with(&self, addresses: &BTreeSet<IpAddr>) -> String {
+    fn explain_no_sessions(&self, addresses: &BTreeSet<IpAddr>) -> String {
         let is_spoken_with =
             |address: &IpAddr| self.nodes.iter().any(|node| self.terms(node, *address).is_some());
         if addresses.iter().any(is_spoken_with) {
             return "no node has an address of the same family as this router".into();
         }
-        let is_named = |peer: &&BgpPeer| addresses.iter().any(|address| is_with(&peer.spec, *address));
+        let is_named =
+            |peer: &&BgpPeer| addresses.iter().any(|address| has_peer_address(&peer.spec, *address));
         let selections = self.peers.iter().filter(is_named).filter_map(|peer| {
             let BgpPeerSpec { node, node_selector, .. } = &peer.spec;
             let node = node.as_ref().map(|node| format!("node: {node}"));
@@ -255,9 +256,9 @@ impl Cluster {
     /// Returns the settings of a node's session with a router, or `None` if the node does not peer with it. Uses the same
     /// precedence as the agents: a BGPPeer overrides a network's peer list, and a BGPPeer for all nodes overrides one that
     /// selects some nodes.
-    fn terms(&self, node: &NodeRow, router: IpAddr) -> Option<Terms> {
+    fn terms(&self, node: &NodeRow, router: IpAddr) -> Option<SessionSettings> {
         let is_meant = |peer: &&BgpPeerSpec| {
-            is_with(peer, router)
+            has_peer_address(peer, router)
                 && peer.node.as_ref().is_none_or(|name| *name == node.name)
                 && peer.node_selector.as_ref().is_none_or(|selector| selector.matches(&node.labels))
         };
@@ -277,7 +278,7 @@ impl Cluster {
         let has_ipv4 = node.addresses.iter().any(|own| own.family() == Family::Ipv4);
         let node_as = self.as_numbers.get(node.name.as_str()).copied().or_else(usual)?;
         let local_role = of_networks.and_then(|peer| peer.local_role).filter(|_| node_as != router_as);
-        Some(Terms {
+        Some(SessionSettings {
             router,
             router_as,
             node_as,
@@ -297,12 +298,12 @@ impl Cluster {
 }
 
 /// Returns true if a BGPPeer's `peerIP` is this address.
-fn is_with(peer: &BgpPeerSpec, address: IpAddr) -> bool {
+fn has_peer_address(peer: &BgpPeerSpec, address: IpAddr) -> bool {
     peer.peer_ip == Some(PeerAddress(address))
 }
 
 /// Returns the error message for a router that nodes expect in several ASes. The message names one node for each AS.
-fn several_ases(groups: &[Group]) -> String {
+fn conflicting_as_message(groups: &[Group]) -> String {
     let expectation = |Group { terms, nodes }: &Group| {
         let (node, _) = nodes.first()?;
         Some((terms.router_as, format!("node {node} expects {} in AS {}", terms.router, terms.router_as)))
@@ -333,7 +334,7 @@ impl Router {
     }
 }
 
-impl Terms {
+impl SessionSettings {
     /// Returns the path of the BGP password file on the nodes.
     fn password_file(&self) -> Option<PathBuf> {
         self.password.as_ref().map(|key| key.path(Path::new(FOLDER)))
@@ -356,7 +357,7 @@ mod tests {
                 serde_json::from_value(session).unwrap()
             });
             let cluster = Cluster { sessions: sessions.collect(), ..Cluster::default() };
-            cluster.are_of_one_router(addresses.iter())
+            cluster.belong_to_one_router(addresses.iter())
         };
         assert!(is_one([Some("192.0.2.254"); 2]));
         assert!(!is_one([Some("192.0.2.254"), Some("192.0.2.253")]));

@@ -37,9 +37,9 @@ const SECRET_NAMES: [&str; 5] = ["PASSWORD", "SECRET", "TOKEN", "CREDENTIAL", "K
 /// Text that replaces a removed secret.
 const REMOVED: &str = "(removed)";
 /// Minimum length of a secret to remove. Shorter strings would match too much unrelated text.
-const SHORTEST: usize = 4;
+const MIN_SECRET_LENGTH: usize = 4;
 /// Minimum length of a secret from an environment variable. It is higher, because most variables are unrelated to Tartan.
-const SHORTEST_OF_OTHERS: usize = 8;
+const MIN_ENV_SECRET_LENGTH: usize = 8;
 
 /// The secrets found on this machine, longest first.
 pub(crate) struct Secrets(Vec<String>);
@@ -70,7 +70,7 @@ impl Secrets {
         found.extend(files.filter_map(|file| fs::read_to_string(file.path()).ok()));
         let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
         let values = variables.map(|(_, value)| value.to_string_lossy().into_owned());
-        found.extend(values.filter(|value| value.len() >= SHORTEST_OF_OTHERS));
+        found.extend(values.filter(|value| value.len() >= MIN_ENV_SECRET_LENGTH));
         // For a `user:password` pair, also remove the password where it appears alone.
         let passwords: Vec<String> =
             found.iter().filter_map(|one| Some(one.split_once(':')?.1.to_owned())).collect();
@@ -79,7 +79,7 @@ impl Secrets {
         let lines = found.iter().flat_map(|one| one.lines());
         let bare = |one: &str| one.trim_start_matches('\u{feff}').trim().to_owned();
         let mut found: Vec<String> = lines.map(bare).collect();
-        found.retain(|one| one.len() >= SHORTEST && !one.starts_with('/'));
+        found.retain(|one| one.len() >= MIN_SECRET_LENGTH && !one.starts_with('/'));
         // Replace the longest secrets first, because one secret may contain another.
         found.sort_by_key(|one| std::cmp::Reverse(one.len()));
         found.dedup();
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_and_passwords_go_from_urls_and_nothing_else() {
+    fn only_credentials_are_removed_from_urls() {
         let cases = [
             ("store etcd://user:pw@host:2379,b: down", "store etcd://(removed)@host:2379,b: down"),
             ("\"https://a:b/c@d@host/x\" y@z", "\"https://(removed)@host/x\" y@z"),

@@ -26,7 +26,7 @@ use tartan_model::{Cidr, Pool};
 use tartan_objects::network::{ApiVersion, ClusterNetwork, FastPath, Kind, Metadata, Preset, Spec};
 use tartan_objects::object::{Object, ObjectKind};
 
-use crate::args::{Init, Join, SetupPlaces};
+use crate::args::{Init, Join, SetupPaths};
 use crate::client::agent::Agent;
 use crate::client::target::Shared;
 use crate::commands::managers;
@@ -41,14 +41,14 @@ use firewall::{Ports, Senders};
 use interrupt::Interrupts;
 
 /// How long to wait for an agent to restart and connect to its store.
-const RESTART: Duration = Duration::from_secs(15);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 const INTERRUPTED: &str = "interrupted";
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Codes of the conditions that explain why an agent cannot use its store. Root causes come before their consequences.
 const CAUSES: [&str; 5] = ["StoreUnavailable", "NoPassword", "NameInUse", "JoinWaits", "NotSynced"];
 /// Name of the gossip store, in which the machines share the cluster's state directly with each other.
 const GOSSIP: &str = "gossip";
-const MACHINES: &str = "gossip://";
+const GOSSIP_SCHEME: &str = "gossip://";
 /// The last of the suggested next commands. It is also suggested after a join.
 const JOIN: &str = "tartan join";
 const FAST_PATH: &str = "the fast path is enabled. Cached packets bypass other programs' counters and rate limits. To stop \
@@ -56,7 +56,7 @@ const FAST_PATH: &str = "the fast path is enabled. Cached packets bypass other p
 
 /// Result of `tartan init` or `tartan join`: what was done, and what the user should do next.
 #[derive(Debug, Default, Serialize)]
-struct Done {
+struct SetupReport {
     /// Names of the ClusterNetworks that exist after the setup.
     networks: Vec<String>,
     /// True if this command created the networks.
@@ -79,7 +79,7 @@ struct Done {
 pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
     let agent = Agent::Socket(shared.socket()?);
     let config = AgentConfig::find(shared, &args.places)?;
-    let mut done = Done::default();
+    let mut done = SetupReport::default();
     let status: Status = agent.ask(&Request::Status)?;
     let pools = pools(&args.pools, args.preset.unwrap_or(Preset::Flannel))?;
     // Check the given ranges before changing anything. `existing_networks` checks the default range.
@@ -133,7 +133,7 @@ pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
             Some(GOSSIP) => {
                 let address = mesh_join::reachable_address(&Agent::Socket(shared.socket()?))?;
                 say(format_args!("{}", mesh_join::password_hint(&config.password_file()?)));
-                format!("tartan join {MACHINES}{address}")
+                format!("tartan join {GOSSIP_SCHEME}{address}")
             }
             _ => config.join_command()?,
         };
@@ -143,7 +143,7 @@ pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
         };
     };
     let agent = Agent::Socket(shared.socket()?);
-    let mut done = Done::default();
+    let mut done = SetupReport::default();
     if let Some(machines) = mesh_join::machines(&store) {
         mesh_join::require_password(&config.password_file()?)?;
         join_mesh(&agent, &config, machines, args.leave_mine, &mut done)?;
@@ -151,7 +151,7 @@ pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
     }
     if args.leave_mine {
         let usage = format!(
-            "--leave-mine applies only when joining a mesh: specify one of its machines, as in {MACHINES}HOST"
+            "--leave-mine applies only when joining a mesh: specify one of its machines, as in {GOSSIP_SCHEME}HOST"
         );
         return Err(Usage(usage).into());
     }
@@ -166,7 +166,7 @@ pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
     finish_join(shared, &agent, &args.places, done)
 }
 
-fn finish_join(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) -> Result<()> {
+fn finish_join(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: SetupReport) -> Result<()> {
     done.networks = names(agent)?;
     if done.networks.is_empty() {
         done.warnings
@@ -181,7 +181,7 @@ fn join_mesh(
     config: &AgentConfig,
     machines: &str,
     leave_mine: bool,
-    done: &mut Done,
+    done: &mut SetupReport,
 ) -> Result<()> {
     let status: Status = agent.ask(&Request::Status)?;
     use_store(agent, &status, config, &[("store", GOSSIP), ("peers", machines)], done, || Ok(()))?;
@@ -189,11 +189,11 @@ fn join_mesh(
     let joined = waiting_for(&format!("the mesh of {machines}"), || {
         // Connect explicitly, because an agent that had started its own mesh would otherwise stay in that mesh.
         mesh::connect(agent, &contacts, leave_mine)?;
-        let until = Instant::now() + RESTART;
+        let until = Instant::now() + RESTART_TIMEOUT;
         let is_behind =
             |status: Status| status.conditions.iter().any(|condition| condition.code == "NotSynced");
         while Instant::now() < until && agent.ask(&Request::Status).is_ok_and(is_behind) {
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
         Ok(())
     });
@@ -214,7 +214,7 @@ fn use_store<T>(
     before: &Status,
     config: &AgentConfig,
     keys: &[(&str, &str)],
-    done: &mut Done,
+    done: &mut SetupReport,
     accept: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let interrupts = Interrupts::hold()?;
@@ -263,12 +263,12 @@ fn restart(agent: &Agent, should_wait: bool) -> Result<()> {
     })
 }
 
-/// Retries a request until it succeeds or [`RESTART`] has passed.
+/// Retries a request until it succeeds or [`RESTART_TIMEOUT`] has passed.
 fn retry<T>(mut request: impl FnMut() -> Result<T>) -> Result<T> {
-    let until = Instant::now() + RESTART;
+    let until = Instant::now() + RESTART_TIMEOUT;
     loop {
         match request() {
-            Err(_) if Instant::now() < until => sleep(LOOK),
+            Err(_) if Instant::now() < until => sleep(POLL_INTERVAL),
             answer => return answer,
         }
     }
@@ -276,7 +276,7 @@ fn retry<T>(mut request: impl FnMut() -> Result<T>) -> Result<T> {
 
 /// Waits until the agent has restarted and is connected to its store. On timeout or interrupt, returns the reason as the error.
 fn wait_for_store(agent: &Agent, before: &Status, interrupts: &Interrupts) -> Result<(), String> {
-    let (until, mut was_away) = (Instant::now() + RESTART, false);
+    let (until, mut was_away) = (Instant::now() + RESTART_TIMEOUT, false);
     loop {
         let reason = match agent.ask::<Status>(&Request::Status) {
             Ok(status) if !was_away && status.since == before.since => "the agent did not restart".to_owned(),
@@ -287,13 +287,13 @@ fn wait_for_store(agent: &Agent, before: &Status, interrupts: &Interrupts) -> Re
                 format!("{error:#}")
             }
         };
-        if interrupts.has_come() {
+        if interrupts.was_signaled() {
             return Err(INTERRUPTED.into());
         }
         if Instant::now() >= until {
             return Err(reason);
         }
-        sleep(LOOK);
+        sleep(POLL_INTERVAL);
     }
 }
 
@@ -330,7 +330,7 @@ fn existing_networks(agent: &Agent, args: &Init, store: Option<&str>, is_here: b
     let known = names(agent)?;
     if known.is_empty() {
         if is_here && args.pools.is_empty() {
-            let range = usual_range(args.preset.unwrap_or(Preset::Flannel));
+            let range = default_range(args.preset.unwrap_or(Preset::Flannel));
             let pools = [Pool::new(range.parse()?, None)?];
             ranges::check(&pools)?;
             ranges::confirm_routes(&pools, Prompt::new(args.yes))?;
@@ -372,7 +372,7 @@ fn make_network(agent: &Agent, args: &Init, pools: Option<Vec<Pool>>) -> Result<
 }
 
 /// Returns the preset's default pod range, which is used without `--pool`.
-fn usual_range(preset: Preset) -> &'static str {
+fn default_range(preset: Preset) -> &'static str {
     match preset {
         Preset::Flannel | Preset::Canal | Preset::Calico => "10.244.0.0/16",
         Preset::Weave => "10.32.0.0/12",
@@ -392,7 +392,7 @@ fn pools(ranges: &[Cidr], preset: Preset) -> Result<Option<Vec<Pool>>> {
 }
 
 /// Configures the container runtimes for the network, and prints the result with warnings and next steps.
-fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) -> Result<()> {
+fn finish(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: SetupReport) -> Result<()> {
     let runtime = runtime::Runtime::find(shared, places)?;
     let (network, socket) = (done.networks.first().cloned(), shared.socket()?);
     if let Some(network) = &network {
@@ -413,7 +413,7 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) 
             done.warnings.extend(firewall::warnings(machine, &ports));
         }
         if let Some(network) = &network {
-            tell_engines(machine, network, &socket, &status.name_servers, &mut done)?;
+            configure_engines(machine, network, &socket, &status.name_servers, &mut done)?;
         }
     }
     if done.next.is_empty() {
@@ -430,7 +430,7 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) 
 }
 
 /// Formats the result as text: written files, networks, notes, warnings and suggested next commands.
-fn text(done: &Done) -> String {
+fn text(done: &SetupReport) -> String {
     let written = done.written.iter().map(|path| format!("wrote {}\n", path.display()));
     let state = if done.are_networks_new { "was created" } else { "exists" };
     let networks = done.networks.iter().map(|name| format!("network {name} {state}\n"));
@@ -444,12 +444,12 @@ fn text(done: &Done) -> String {
 
 /// Configures podman and Docker, if they are installed, for the network and the node's DNS servers. The agent creates Docker's
 /// network itself.
-fn tell_engines(
+fn configure_engines(
     root: &Path,
     network: &str,
     socket: &Path,
     name_servers: &[IpAddr],
-    done: &mut Done,
+    done: &mut SetupReport,
 ) -> Result<()> {
     let [docker, podman] = ["dockerd", "podman"].map(|name| runtime::program(root, name).is_some());
     if docker {
@@ -469,7 +469,7 @@ fn tell_engines(
     let ports = Ports { senders: Senders::Containers, what: "DNS", numbers, has_esp: false };
     let closed = firewall::warnings(root, &ports);
     if let Some(server) = of_docker
-        && let Err(error) = name_server_of_docker(root, socket, *server, !closed.is_empty(), done)
+        && let Err(error) = configure_docker_dns(root, socket, *server, !closed.is_empty(), done)
     {
         done.warnings.push(format!("cannot configure Docker to use the DNS server {server}: {error:#}"));
     }
@@ -479,12 +479,12 @@ fn tell_engines(
 
 /// Configures Docker to give containers the node's DNS server. If a firewall may block that server (`is_closed`), only warns,
 /// because containers would then be unable to resolve any name.
-fn name_server_of_docker(
+fn configure_docker_dns(
     root: &Path,
     socket: &Path,
     server: IpAddr,
     is_closed: bool,
-    done: &mut Done,
+    done: &mut SetupReport,
 ) -> Result<()> {
     let mut config = DaemonConfig::read(root)?;
     if config.names(server) {
@@ -515,7 +515,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_join_that_fails_names_the_cause_and_not_what_follows_from_it() {
+    fn failed_join_reports_the_root_cause() {
         let condition =
             |code: &str| ConditionRow { code: code.into(), message: format!("of {code}"), count: 1 };
         let all = ["NotSynced", "NoNetwork", "NoPassword"].map(condition);
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn a_firewall_that_keeps_containers_from_names_is_told_of_without_ipv4_too() {
+    fn firewall_that_blocks_dns_causes_a_warning_for_both_families() {
         let root = tempfile::tempdir().unwrap();
         for (file, text) in [("usr/bin/podman", ""), ("etc/ufw/ufw.conf", "ENABLED=yes\n")] {
             let path = root.path().join(file);
@@ -534,8 +534,8 @@ mod tests {
         }
         let warnings = |servers: &[&str]| {
             let servers: Vec<IpAddr> = servers.iter().map(|server| server.parse().unwrap()).collect();
-            let mut done = Done::default();
-            tell_engines(root.path(), "default", Path::new("/s"), &servers, &mut done).unwrap();
+            let mut done = SetupReport::default();
+            configure_engines(root.path(), "default", Path::new("/s"), &servers, &mut done).unwrap();
             done.warnings.concat()
         };
         for servers in [["169.254.1.53"], ["fd74::53"]] {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use tartan_http::{HttpError, Limits, Listen, serve_within};
+use tartan_http::{HttpError, Limits, Listen, serve_with_limits};
 
 use crate::args::UiArgs;
 use crate::client::fleet::Fleet;
@@ -35,7 +35,7 @@ pub(crate) fn run(shared: &Shared, args: &UiArgs) -> Result<()> {
     let site = Arc::new(Site::new(token.clone(), ticket.clone(), Data::new(fleet)));
     let limits = Limits { time: REQUEST_TIMEOUT, connections: 64, ..Limits::default() };
     let serving =
-        serve_within(&Listen::Loopback(args.listen), site, limits).map_err(|error| match error {
+        serve_with_limits(&Listen::Loopback(args.listen), site, limits).map_err(|error| match error {
             HttpError::Bind { source, .. } => {
                 Usage(format!("cannot listen on {}: {source}; choose another port", args.listen)).into()
             }

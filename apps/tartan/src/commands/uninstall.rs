@@ -29,7 +29,7 @@ use agent::Agent;
 use files::Files;
 use forwarding::Forwarding;
 use interrupt::explain_interrupts;
-use places::Places;
+use places::AgentPaths;
 
 /// Maximum number of passes that find and remove Tartan's kernel objects. A later pass finds objects that another process added
 /// during an earlier one.
@@ -40,10 +40,10 @@ const ROUNDS: usize = 3;
 /// # Errors
 /// Fails if the node cannot be inspected, if the user does not confirm, or if the agent cannot be stopped.
 pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
-    let places = Places::find(shared, args)?;
+    let places = AgentPaths::find(shared, args)?;
     places.enter()?;
     let (agent, lock) = Agent::look(&places)?;
-    if args.package && Agent::is_of_others(&places) {
+    if args.package && Agent::belongs_to_other_installation(&places) {
         files::keep_plugin(&places)?;
         say(format_args!(
             "the agent on this node does not belong to this package: it runs in a container, or outside this \
@@ -60,7 +60,7 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if plan.is_empty() {
-        return told(shared, &Uninstalled::default());
+        return print_outcome(shared, &Uninstalled::default());
     }
     // Print the plan to standard error, because standard output is reserved for the result, which may be JSON.
     say_part(format_args!("{}", table::uninstall_plan(&plan)));
@@ -79,7 +79,7 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
         Err(error) => {
             if outcome != Uninstalled::default() {
                 outcome.failed.push(format!("the agent: {error:#}"));
-                told(shared, &outcome)?;
+                print_outcome(shared, &outcome)?;
             }
             return Err(error);
         }
@@ -90,10 +90,10 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
     docker::remove_name_server(&places, &mut outcome);
     carry_out(&places, &mut outcome);
     drop(lock);
-    told(shared, &outcome)
+    print_outcome(shared, &outcome)
 }
 
-fn told(shared: &Shared, outcome: &Uninstalled) -> Result<ExitCode> {
+fn print_outcome(shared: &Shared, outcome: &Uninstalled) -> Result<ExitCode> {
     match shared.output {
         Output::Json => print(&json(outcome)?)?,
         _ => print_text(&table::uninstalled(outcome))?,
@@ -101,7 +101,7 @@ fn told(shared: &Shared, outcome: &Uninstalled) -> Result<ExitCode> {
     Ok(if outcome.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn plan(places: &Places, agent: &Agent) -> Result<UninstallPlan> {
+fn plan(places: &AgentPaths, agent: &Agent) -> Result<UninstallPlan> {
     let mut kernel = Leftovers::open(places.pins.clone())
         .context("cannot read the kernel's state; run tartan uninstall as root")?;
     let found = kernel.find().context("cannot read the kernel's state")?;
@@ -121,7 +121,7 @@ fn plan(places: &Places, agent: &Agent) -> Result<UninstallPlan> {
 }
 
 /// Returns the sysctls that will be restored, and notes about those that will be left unchanged.
-fn settings(places: &Places) -> (Vec<Setting>, Vec<String>) {
+fn settings(places: &AgentPaths) -> (Vec<Setting>, Vec<String>) {
     let file = places.saved_settings();
     match sysctl::saved(&places.settings, &file) {
         Ok(mut saved) => {
@@ -144,22 +144,22 @@ fn settings(places: &Places) -> (Vec<Setting>, Vec<String>) {
 
 /// Performs the removal in this order: leave the store, so that other nodes stop sending traffic here; remove kernel objects;
 /// restore sysctls; delete files. Files come last, because a later attempt needs them to know what remains.
-fn carry_out(places: &Places, outcome: &mut Uninstalled) {
+fn carry_out(places: &AgentPaths, outcome: &mut Uninstalled) {
     store::leave(places, outcome);
     clear_kernel(places, outcome);
-    put_back(places, outcome);
+    restore_settings(places, outcome);
     let complete = outcome.failed.is_empty();
     let mut files = Files::find(places);
     if !complete {
         // Keep the saved sysctl values and the node's ID, which the next attempt needs.
-        files.keep_memory(places);
+        files.keep_retry_state(places);
     }
     outcome.kept.extend(files.kept.iter().cloned());
     files::remove_all(&files.ours, outcome);
     files::remove_folders(places, outcome);
 }
 
-fn clear_kernel(places: &Places, outcome: &mut Uninstalled) {
+fn clear_kernel(places: &AgentPaths, outcome: &mut Uninstalled) {
     let mut kernel = match Leftovers::open(places.pins.clone()) {
         Ok(kernel) => kernel,
         Err(error) => return outcome.failed.push(format!("the kernel: {error}")),
@@ -183,7 +183,7 @@ fn clear_kernel(places: &Places, outcome: &mut Uninstalled) {
     }
 }
 
-fn put_back(places: &Places, outcome: &mut Uninstalled) {
+fn restore_settings(places: &AgentPaths, outcome: &mut Uninstalled) {
     let mut saved = match sysctl::saved(&places.settings, &places.saved_settings()) {
         Ok(saved) => saved,
         Err(error) => {
@@ -214,6 +214,6 @@ pub(crate) fn confirmed() -> Result<bool> {
 }
 
 /// Returns the failure for an agent that is still running and blocks the uninstall.
-fn in_the_way(message: String) -> Failure {
+fn agent_still_running(message: String) -> Failure {
     Failure { code: FailureCode::TryAgain, message }
 }

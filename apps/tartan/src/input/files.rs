@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tartan_objects::object::Object;
 use thiserror::Error;
 
-use crate::input::manifest::{self, Manifest, Reading, Surveyed};
+use crate::input::manifest::{self, Manifest, ReadOptions, Surveyed};
 use crate::output::say;
 
 /// Maximum size of an input file: 32 MiB. Tartan's objects often share a file with much larger objects.
@@ -29,7 +29,7 @@ pub(crate) enum BadInput {
 ///
 /// # Errors
 /// Fails if any file is invalid. The error covers all invalid files.
-pub(crate) fn read(paths: &[PathBuf], how: &Reading) -> Result<Vec<Object>, BadInput> {
+pub(crate) fn read(paths: &[PathBuf], how: &ReadOptions) -> Result<Vec<Object>, BadInput> {
     read_all(paths, how).map(|all| all.objects).map_err(BadInput::Objects)
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn read(paths: &[PathBuf], how: &Reading) -> Result<Vec<Object>, BadI
 /// # Errors
 /// Fails if any file is invalid. The error covers all invalid files.
 pub(crate) fn read_offline(paths: &[PathBuf]) -> Result<Vec<Object>, BadInput> {
-    let how = Reading { as_pods: true, ..Reading::default() };
+    let how = ReadOptions { as_pods: true, ..ReadOptions::default() };
     read_all(paths, &how).map(|all| all.objects).map_err(|wrong| BadInput::File(wrong.join("\n")))
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn read_offline(paths: &[PathBuf]) -> Result<Vec<Object>, BadInput> {
 /// # Errors
 /// Fails if any file is invalid. The error covers all invalid files.
 pub(crate) fn read_with_documents(paths: &[PathBuf]) -> Result<Manifest, BadInput> {
-    let how = Reading { as_pods: true, keeps_documents: true, ..Reading::default() };
+    let how = ReadOptions { as_pods: true, keeps_documents: true, ..ReadOptions::default() };
     read_all(paths, &how).map_err(|wrong| BadInput::File(wrong.join("\n")))
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn read_with_documents(paths: &[PathBuf]) -> Result<Manifest, BadInpu
 /// # Errors
 /// Fails if a file cannot be read, or is not YAML or JSON.
 pub(crate) fn survey(path: &Path) -> Result<Vec<Surveyed>, BadInput> {
-    let how = Reading { surveys: true, in_folder: path.is_dir(), ..Reading::default() };
+    let how = ReadOptions { surveys: true, in_folder: path.is_dir(), ..ReadOptions::default() };
     let mut all = Vec::new();
     for file in sources(path) {
         all.extend(file.and_then(|file| parse(&file, &how)).map_err(BadInput::File)?.1.surveyed);
@@ -65,12 +65,12 @@ pub(crate) fn survey(path: &Path) -> Result<Vec<Surveyed>, BadInput> {
     Ok(all)
 }
 
-fn read_all(paths: &[PathBuf], how: &Reading) -> Result<Manifest, Vec<String>> {
+fn read_all(paths: &[PathBuf], how: &ReadOptions) -> Result<Manifest, Vec<String>> {
     let (mut all, mut wrong) = (Manifest::default(), Vec::new());
     for path in paths {
         let (mut found, mut others) = (0, Vec::new());
         let is_folder = path != Path::new("-") && path.is_dir();
-        let how = &Reading { in_folder: is_folder, ..how.clone() };
+        let how = &ReadOptions { in_folder: is_folder, ..how.clone() };
         for file in sources(path) {
             match file.and_then(|file| parse(&file, how)) {
                 Ok((name, manifest)) => {
@@ -113,7 +113,7 @@ fn read_all(paths: &[PathBuf], how: &Reading) -> Result<Manifest, Vec<String>> {
     if wrong.is_empty() { Ok(all) } else { Err(wrong) }
 }
 
-fn parse(path: &Path, how: &Reading) -> Result<(String, Manifest), String> {
+fn parse(path: &Path, how: &ReadOptions) -> Result<(String, Manifest), String> {
     let (name, text) = text(path)?;
     let manifest = manifest::read(&name, &text, how)?;
     Ok((name, manifest))
@@ -164,18 +164,19 @@ pub(crate) fn text(path: &Path) -> Result<(String, String), String> {
         // A lone carriage return also ends a line (YAML 1.2.2, section 5.4).
         Ok(text) if !text.contains('\n') => Ok((name, text.replace('\r', "\n"))),
         Ok(text) => Ok((name, text)),
-        Err(line) => Err(format!("{name}:{line}: invalid UTF-8")),
+        Err(Some(line)) => Err(format!("{name}:{line}: invalid UTF-8")),
+        Err(None) => Err(format!("{name}: invalid UTF-16")),
     }
 }
 
 /// Decodes UTF-8 or UTF-16, and removes the byte-order mark (YAML 1.2.2, section 5.2). On failure, returns the number of the
-/// invalid line (always 1 for UTF-16).
-fn decode(bytes: Vec<u8>) -> Result<String, usize> {
+/// invalid line, or `None` for UTF-16.
+fn decode(bytes: Vec<u8>) -> Result<String, Option<usize>> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks();
         let units = pairs.iter().map(|pair| unit(*pair));
         let text: Result<String, _> = char::decode_utf16(units).collect();
-        text.ok().filter(|_| rest.is_empty()).ok_or(1)
+        text.ok().filter(|_| rest.is_empty()).ok_or(None)
     };
     match bytes.as_slice() {
         [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
@@ -188,10 +189,10 @@ fn decode(bytes: Vec<u8>) -> Result<String, usize> {
     }
 }
 
-fn utf8(bytes: Vec<u8>) -> Result<String, usize> {
+fn utf8(bytes: Vec<u8>) -> Result<String, Option<usize>> {
     String::from_utf8(bytes).map_err(|error| {
         let valid = error.as_bytes().iter().take(error.utf8_error().valid_up_to());
-        valid.filter(|byte| **byte == b'\n').count() + 1
+        Some(valid.filter(|byte| **byte == b'\n').count() + 1)
     })
 }
 
@@ -212,7 +213,7 @@ mod tests {
     }
 
     /// Normalizes an object for comparison: removes annotations, empty maps, and the defaults that an API server adds.
-    fn essence(mut object: Value) -> Value {
+    fn normalized(mut object: Value) -> Value {
         let is_empty = |value: &Value| value.as_object().is_some_and(Map::is_empty);
         if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
             metadata.remove("annotations");
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn manifests_mean_what_they_mean_to_kubernetes() {
+    fn manifests_are_parsed_as_kubernetes_parses_them() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/manifests");
         let mut files: Vec<PathBuf> =
             fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -260,12 +261,12 @@ mod tests {
         for path in files {
             let expected = fs::read_to_string(path.with_extension("expected.json")).unwrap();
             let expected: Expected = serde_json::from_str(&expected).unwrap();
-            let wanted: Vec<Value> = expected.objects.into_iter().map(essence).collect();
+            let wanted: Vec<Value> = expected.objects.into_iter().map(normalized).collect();
             let name = path.file_name().unwrap().display();
-            match parse(&path, &Reading::default()) {
+            match parse(&path, &ReadOptions::default()) {
                 Ok((_, manifest)) => {
                     let found = manifest.objects.iter().map(|object| serde_json::to_value(object).unwrap());
-                    let found: Vec<Value> = found.map(essence).collect();
+                    let found: Vec<Value> = found.map(normalized).collect();
                     if found != wanted || manifest.skipped != expected.skipped {
                         wrong.push(format!(
                             "{name}: {} and {:?}\n  not {} and {:?}",
@@ -297,6 +298,7 @@ mod tests {
         ] {
             assert_eq!(decode(bytes).as_deref(), Ok(text));
         }
-        assert_eq!(decode(b"a\n\xe4".to_vec()), Err(2), "a legacy code page");
+        assert_eq!(decode(b"a\n\xe4".to_vec()), Err(Some(2)), "a legacy code page");
+        assert_eq!(decode(b"\xff\xfea\0b".to_vec()), Err(None), "truncated UTF-16");
     }
 }

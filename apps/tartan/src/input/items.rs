@@ -24,7 +24,7 @@ struct List {
 
 impl Part<'_> {
     /// Returns this part with `offset` added to its line offset. `offset` is the number of lines before the enclosing text.
-    pub(crate) fn behind(&self, offset: u64) -> Part<'_> {
+    pub(crate) fn shifted_by(&self, offset: u64) -> Part<'_> {
         Part { offset: self.offset + offset, text: Cow::Borrowed(&self.text) }
     }
 
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn items_keep_their_text_and_their_place() {
+    fn items_keep_their_text_and_line_offset() {
         let text = "kind: List\nitems:\n- a: no\n  b: |\n    x\n\n    y\n# next\n-   c: 1.10\nmetadata: {}\n";
         let found = texts(&of_list(text).unwrap());
         assert_eq!(found, [(2, "  a: no\n  b: |\n    x\n\n    y\n# next".into()), (8, "    c: 1.10".into())]);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_json_stand_one_behind_the_other() {
+    fn concatenated_json_values_are_split() {
         let text = "{\"a\":1}\n{\"b\":2}{\"c\":3}\n";
         let found = texts(&of_json(text));
         assert_eq!(found, [(0, "{\"a\":1}".into()), (0, "\n{\"b\":2}".into()), (1, "{\"c\":3}".into())]);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_is_written_where_there_is_none() {
+    fn a_missing_kind_is_added() {
         let block = Part { offset: 4, text: "  a: 1\n".into() }.of_kind("v1", "Pod");
         assert_eq!(block, Part { offset: 2, text: "  apiVersion: \"v1\"\n  kind: \"Pod\"\n  a: 1\n".into() });
         let flow = Part { offset: 4, text: " {}".into() }.of_kind("v1", "Pod");

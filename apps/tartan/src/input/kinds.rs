@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typing_mistakes_are_told_from_kinds_of_other_programs() {
+    fn typos_are_distinguished_from_kinds_of_other_programs() {
         let meant = |version: &str, kind: &str| misspelling_of(Some(version), kind).map(|it| it.to_string());
         for (version, kind, expected) in [
             ("networking.k8s.io/v1", "NetworkPolcy", "NetworkPolicy"),

@@ -22,7 +22,7 @@ const MAX_DEPTH: u8 = 8;
 
 /// Options for reading manifests.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Reading {
+pub(crate) struct ReadOptions {
     /// Namespace for objects that do not specify one.
     pub(crate) namespace: Option<Name>,
     /// Whether objects of kinds that Tartan does not use are errors.
@@ -47,9 +47,9 @@ pub(crate) struct Manifest {
     pub(crate) skipped: BTreeMap<String, usize>,
     /// Warnings about keys and kinds that have no effect, each with its position and advice.
     pub(crate) warnings: Vec<String>,
-    /// Every document as written, with one entry for each list item. Filled only if [`Reading::keeps_documents`] is set.
+    /// Every document as written, with one entry for each list item. Filled only if [`ReadOptions::keeps_documents`] is set.
     pub(crate) documents: Vec<(Value, Source)>,
-    /// Every object of any kind. Filled only if [`Reading::surveys`] is set.
+    /// Every object of any kind. Filled only if [`ReadOptions::surveys`] is set.
     pub(crate) surveyed: Vec<Surveyed>,
     /// True if the text contained a list, even an empty one.
     pub(crate) has_list: bool,
@@ -86,7 +86,7 @@ struct HeadMetadata {
 ///
 /// # Errors
 /// Fails if the text is invalid. The message gives the position and the reason.
-pub(crate) fn read(file: &str, text: &str, how: &Reading) -> Result<Manifest, String> {
+pub(crate) fn read(file: &str, text: &str, how: &ReadOptions) -> Result<Manifest, String> {
     let mut manifest = Manifest::default();
     let is_json = text.trim_start().starts_with(['{', '[', '/']);
     let is_comment = |line: &str| ["//", "/*"].iter().any(|start| line.trim_start().starts_with(start));
@@ -135,7 +135,7 @@ pub(crate) fn counted(kinds: &BTreeMap<String, usize>) -> String {
 
 impl Manifest {
     /// Adds the object in `part` to the manifest, or all its items if `part` is a list.
-    fn add(&mut self, file: &str, part: &Part<'_>, how: &Reading, depth: u8) -> Result<(), String> {
+    fn add(&mut self, file: &str, part: &Part<'_>, how: &ReadOptions, depth: u8) -> Result<(), String> {
         let first = part.offset + 1;
         if depth > MAX_DEPTH {
             return Err(format!("{file}:{first}: lists are nested too deeply"));
@@ -143,9 +143,9 @@ impl Manifest {
         let values = items::of_json(&part.text);
         let part = match values.as_slice() {
             [] => part,
-            [one] => &one.behind(part.offset),
+            [one] => &one.shifted_by(part.offset),
             several => {
-                let mut several = several.iter().map(|value| value.behind(part.offset));
+                let mut several = several.iter().map(|value| value.shifted_by(part.offset));
                 return several.try_for_each(|value| self.add(file, &value, how, depth + 1));
             }
         };
@@ -154,14 +154,14 @@ impl Manifest {
         if let Some(items) = head.items(&part.text) {
             let items = items.map_err(|error| located(file, part, &error))?;
             self.has_list = true;
-            let mut items = items.iter().map(|item| head.name_kind(item.behind(part.offset)));
+            let mut items = items.iter().map(|item| head.name_kind(item.shifted_by(part.offset)));
             return items.try_for_each(|item| self.add(file, &item, how, depth + 1));
         }
         if how.surveys {
             head.check_spelling(file, first)?;
             let written: Value =
                 object::from_yaml(&part.text).map_err(|error| located(file, part, &error))?;
-            let is_ours = head.kind.is_some() && !head.is_of_others();
+            let is_ours = head.kind.is_some() && !head.is_foreign();
             let read =
                 is_ours.then(|| objects_of(file, part, &head, how).map(|mut all| all.pop()).transpose());
             self.surveyed.extend(written.is_object().then(|| Surveyed { written, read: read.flatten() }));
@@ -196,7 +196,7 @@ impl Manifest {
             return Ok(());
         }
         head.check_spelling(file, first)?;
-        if !how.strict && head.is_of_others() {
+        if !how.strict && head.is_foreign() {
             if let Some(advice) = kinds::replacement(version, kind) {
                 self.warnings.push(format!("{file}:{first}: {} is not enforced: {advice}", head.full_kind()));
             }
@@ -234,7 +234,7 @@ impl Manifest {
 }
 
 /// Parses the objects in a part whose kind Tartan uses.
-fn objects_of(file: &str, part: &Part<'_>, head: &Head, how: &Reading) -> Result<Vec<Object>, String> {
+fn objects_of(file: &str, part: &Part<'_>, head: &Head, how: &ReadOptions) -> Result<Vec<Object>, String> {
     let objects = object::parse(file, &part.text).map_err(|error| {
         let error = match error {
             ObjectError::Text { file, line, column, .. } if has_placeholder(&part.text, line) => {
@@ -277,7 +277,7 @@ impl Head {
     /// Fails if the kind is unknown, and probably a misspelling of a known one.
     fn check_spelling(&self, file: &str, line: u64) -> Result<(), String> {
         let (version, kind) = (self.api_version.as_deref(), self.kind.as_deref().unwrap_or_default());
-        let Some(meant) = self.is_of_others().then(|| kinds::misspelling_of(version, kind)).flatten() else {
+        let Some(meant) = self.is_foreign().then(|| kinds::misspelling_of(version, kind)).flatten() else {
             return Ok(());
         };
         Err(format!(
@@ -289,7 +289,7 @@ impl Head {
     }
 
     /// Whether the object is for another program: its kind, or the group that defines the kind, is not one of Tartan's.
-    fn is_of_others(&self) -> bool {
+    fn is_foreign(&self) -> bool {
         let Some(kind) = self.kind.as_deref().filter(|kind| !kind.is_empty()) else { return false };
         ObjectKind::of(self.api_version.as_deref(), kind).is_none()
     }
@@ -333,7 +333,7 @@ fn short(text: &str) -> String {
 }
 
 /// Puts an object without a namespace into the namespace given with `-n`. Fails if the object specifies a different namespace.
-fn in_namespace(mut object: Object, head: &Head, how: &Reading) -> Result<Object, String> {
+fn in_namespace(mut object: Object, head: &Head, how: &ReadOptions) -> Result<Object, String> {
     let Some(wanted) = &how.namespace else { return Ok(object) };
     let written = head.metadata.as_ref().and_then(|metadata| metadata.namespace.as_deref());
     let Some(place) = object.namespace_mut() else { return Ok(object) };
@@ -378,29 +378,29 @@ mod tests {
     const DEPLOYMENT: &str = "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: web}\nspec:\n  \
         template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web}]}}\n";
 
-    fn names(text: &str, how: &Reading) -> Result<Vec<String>, String> {
+    fn names(text: &str, how: &ReadOptions) -> Result<Vec<String>, String> {
         read("a.yaml", text, how).map(|manifest| manifest.objects.iter().map(Object::name).collect())
     }
 
     fn loose(text: &str) -> Result<Vec<String>, String> {
-        names(text, &Reading::default())
+        names(text, &ReadOptions::default())
     }
 
     #[test]
-    fn other_kinds_are_passed_over_and_counted() {
+    fn other_kinds_are_skipped_and_counted() {
         let text = format!("{DEPLOYMENT}--- # the policy\n{POLICY}---\n{DEPLOYMENT}");
-        let manifest = read("a.yaml", &text, &Reading::default()).unwrap();
+        let manifest = read("a.yaml", &text, &ReadOptions::default()).unwrap();
         assert_eq!(manifest.objects.len(), 1);
         assert_eq!(manifest.objects[0].source().unwrap().to_string(), "a.yaml:7");
         assert_eq!(counted(&manifest.skipped), "2 Deployment");
-        let strict = names(&text, &Reading { strict: true, ..Reading::default() }).unwrap_err();
+        let strict = names(&text, &ReadOptions { strict: true, ..ReadOptions::default() }).unwrap_err();
         assert!(strict.starts_with("a.yaml:1:1: kind \"Deployment\" is not known"), "{strict}");
-        let none = read("a.yaml", DEPLOYMENT, &Reading::default()).unwrap();
+        let none = read("a.yaml", DEPLOYMENT, &ReadOptions::default()).unwrap();
         assert!(none.objects.is_empty() && none.nothing_in("a.yaml").contains("found Deployment;"));
     }
 
     #[test]
-    fn lists_and_json_in_every_shape_are_taken() {
+    fn all_forms_of_lists_and_json_are_accepted() {
         let policy = |name: &str| {
             format!(
                 r#"{{"apiVersion":"networking.k8s.io/v1","kind":"NetworkPolicy","metadata":{{"name":"{name}","namespace":"shop"}},"spec":{{"podSelector":{{}}}}}}"#
@@ -433,12 +433,12 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_is_not_whole_keeps_no_policy_back() {
+    fn an_incomplete_service_does_not_block_policies() {
         let patch =
             "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {ports: [{nodePort: 30080}]}\n";
         let template = "apiVersion: v1\nkind: Service\nmetadata: {name: {{ .Release.Name }}}\n";
         let elsewhere = "apiVersion: v1\nkind: Service\nmetadata: {name: web, namespace: bar}\n";
-        let shop = Reading { namespace: Some("shop".parse().unwrap()), ..Reading::default() };
+        let shop = ReadOptions { namespace: Some("shop".parse().unwrap()), ..ReadOptions::default() };
         for service in [patch, template, elsewhere] {
             let text = format!("{service}---\n{POLICY}");
             let manifest = read("a.yaml", &text, &shop).unwrap();
@@ -448,20 +448,23 @@ mod tests {
                 "{service}"
             );
             assert!(manifest.warnings[0].ends_with("; skipped this Service"), "{:?}", manifest.warnings);
-            assert!(read("a.yaml", &text, &Reading { strict: true, ..shop.clone() }).is_err(), "{service}");
+            assert!(
+                read("a.yaml", &text, &ReadOptions { strict: true, ..shop.clone() }).is_err(),
+                "{service}"
+            );
         }
     }
 
     #[test]
-    fn a_template_is_called_one() {
+    fn a_template_is_reported_as_a_template() {
         let template = POLICY.replace("{name: web}", "{name: {{ .Release.Name }}}");
         let refused = loose(&template).unwrap_err();
         assert!(refused.contains("this is a template"), "{refused}");
     }
 
     #[test]
-    fn a_namespace_that_is_asked_for_is_that_of_objects_without_one() {
-        let shop = Reading { namespace: Some("shop".parse().unwrap()), ..Reading::default() };
+    fn namespace_flag_applies_to_objects_without_a_namespace() {
+        let shop = ReadOptions { namespace: Some("shop".parse().unwrap()), ..ReadOptions::default() };
         assert_eq!(names(POLICY, &shop).unwrap(), ["shop/web"]);
         assert_eq!(loose(POLICY).unwrap(), ["default/web"]);
         let other = POLICY.replace("{name: web}", "{name: web, namespace: bar}");
@@ -470,26 +473,26 @@ mod tests {
     }
 
     #[test]
-    fn kinds_of_other_groups_and_templates_are_passed_over() {
+    fn kinds_of_other_groups_and_templates_are_skipped() {
         let cilium = POLICY.replace("networking.k8s.io/v1", "cilium.io/v2");
         let template = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: {{ .Release.Name }}}\n";
         let text = format!("{cilium}---\n{template}---\n{POLICY}");
-        let manifest = read("a.yaml", &text, &Reading::default()).unwrap();
+        let manifest = read("a.yaml", &text, &ReadOptions::default()).unwrap();
         assert_eq!(manifest.objects.len(), 1);
         assert_eq!(counted(&manifest.skipped), "ConfigMap, NetworkPolicy of cilium.io/v2");
         assert!(loose("replicas: 3\n").is_err());
-        let folder = Reading { in_folder: true, ..Reading::default() };
+        let folder = ReadOptions { in_folder: true, ..ReadOptions::default() };
         assert_eq!(names("replicas: 3\n", &folder), Ok(Vec::new()));
     }
 
     #[test]
-    fn calicos_objects_are_taken_and_kubernetes_nodes_are_not() {
+    fn calico_objects_are_read_and_kubernetes_nodes_are_skipped() {
         let node = "apiVersion: v1\nkind: Node\nmetadata: {name: n1}\n";
         let calico = node.replace("v1", "projectcalico.org/v3");
         let configuration = "apiVersion: crd.projectcalico.org/v1\nkind: BGPConfiguration\nmetadata: {name: default}\n\
             spec: {logSeverityScreen: Debug}\n";
         let text = format!("{node}---\n{calico}---\n{configuration}");
-        let manifest = read("a.yaml", &text, &Reading::default()).unwrap();
+        let manifest = read("a.yaml", &text, &ReadOptions::default()).unwrap();
         assert_eq!(manifest.objects.iter().map(Object::name).collect::<Vec<_>>(), ["n1", "default"]);
         assert_eq!(counted(&manifest.skipped), "Node of v1");
         assert_eq!(

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn workloads_stand_for_a_pod() {
+    fn a_workload_is_read_as_one_pod() {
         let template = "{metadata: {labels: {app: web}}, spec: {containers: [{name: web, image: x, ports: \
                         [{name: http, containerPort: 80}]}]}}";
         for (kind, spec) in [
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_on_their_nodes_network_are_left_out() {
+    fn host_network_pods_are_skipped() {
         assert_eq!(read("DaemonSet", "{template: {spec: {hostNetwork: true}}}"), None);
         assert_eq!(read("Pod", "{hostNetwork: true, containers: []}"), None);
         assert!(pod("Pod", "kind: Pod\nmetadata: {name: web}\nspec: {containers: []}\n").is_none());

@@ -234,7 +234,7 @@ pub(crate) fn applied(applied: &Applied) -> String {
 }
 
 /// Maximum number of items listed in each section of an uninstall plan or result.
-const NAMED: usize = 12;
+const MAX_LISTED: usize = 12;
 
 /// Describes what an uninstall will do.
 pub(crate) fn uninstall_plan(plan: &UninstallPlan) -> String {
@@ -249,12 +249,12 @@ pub(crate) fn uninstall_plan(plan: &UninstallPlan) -> String {
         AgentState::Silent => text += "  nothing: an agent is running but does not respond; stop it first\n",
         AgentState::Stopped => text.extend(plan.store.iter().map(|store| format!("  the store: {store}\n"))),
     }
-    text += &some_of("pods lose their network", &plan.pods);
-    text += &some_of("will be removed from the kernel", &plan.kernel);
+    text += &listed_section("pods lose their network", &plan.pods);
+    text += &listed_section("will be removed from the kernel", &plan.kernel);
     let settings: Vec<String> = plan.settings.iter().map(setting).collect();
-    text += &some_of("settings will be restored", &settings);
-    text += &some_of("files will be removed", &plan.files);
-    text += &some_of("are kept", &plan.kept);
+    text += &listed_section("settings will be restored", &settings);
+    text += &listed_section("files will be removed", &plan.files);
+    text += &listed_section("are kept", &plan.kept);
     text
 }
 
@@ -264,11 +264,11 @@ pub(crate) fn uninstalled(outcome: &Uninstalled) -> String {
         outcome.blocks.iter().map(|left| format!("{} of network {}", left.block, left.network)).collect();
     let settings: Vec<String> = outcome.restored.iter().map(setting).collect();
     let mut text = String::new();
-    text += &some_of("blocks were released", &blocks);
-    text += &some_of("were removed", &outcome.removed);
-    text += &some_of("settings were restored", &settings);
-    text += &some_of("are kept", &outcome.kept);
-    text += &some_of("failed", &outcome.failed);
+    text += &listed_section("blocks were released", &blocks);
+    text += &listed_section("were removed", &outcome.removed);
+    text += &listed_section("settings were restored", &settings);
+    text += &listed_section("are kept", &outcome.kept);
+    text += &listed_section("failed", &outcome.failed);
     let done = if outcome.failed.is_empty() {
         "Tartan is removed from this node"
     } else {
@@ -281,16 +281,16 @@ fn setting(setting: &Setting) -> String {
     format!("{}: {} -> {}", setting.key, setting.now, setting.then)
 }
 
-fn some_of(what: &str, all: &[String]) -> String {
+fn listed_section(what: &str, all: &[String]) -> String {
     let mut text = String::new();
     if !all.is_empty() {
         text += &format!("  {what} ({}):\n", all.len());
     }
-    for one in all.iter().take(NAMED) {
+    for one in all.iter().take(MAX_LISTED) {
         text += &format!("    {one}\n");
     }
-    if all.len() > NAMED {
-        text += &format!("    and {} more (-o json lists all)\n", all.len() - NAMED);
+    if all.len() > MAX_LISTED {
+        text += &format!("    and {} more (-o json lists all)\n", all.len() - MAX_LISTED);
     }
     text
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use crate::output::say;
 
 /// Time after which a command prints what it is waiting for.
-const SILENCE: Duration = Duration::from_secs(1);
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs `work`. If it takes longer than a second and standard error is a terminal, prints "waiting for `what`" there.
 pub(crate) fn waiting_for<T>(what: &str, work: impl FnOnce() -> T) -> T {
     if !io::stderr().is_terminal() {
         return work();
     }
-    if_longer_than(SILENCE, || say(format_args!("waiting for {what}")), work)
+    if_longer_than(NOTICE_DELAY, || say(format_args!("waiting for {what}")), work)
 }
 
 /// Runs `work`, and calls `tell` once if it takes longer than `time`.
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_long_work_is_told_of() {
+    fn only_slow_work_prints_a_notice() {
         let is_told = AtomicBool::new(false);
         let tell = || is_told.store(true, Ordering::Relaxed);
         assert_eq!(if_longer_than(Duration::from_secs(600), tell, || 7), 7);

@@ -32,7 +32,7 @@ fn bgp_routes_as_a_table() {
 }
 
 #[test]
-fn an_address_has_the_routes_that_it_is_in() {
+fn an_address_lists_the_routes_that_cover_it() {
     let agent = Agent::new();
     insta::assert_snapshot!(agent.tartan(&["bgp", "routes", "203.0.113.7"]).stdout, @r#"
         PREFIX           NEXT HOP      PEER          AS PATH   COMMUNITIES   BEST   REASON
@@ -88,7 +88,7 @@ fn check(software: &str, text: &str) -> Result<(), String> {
 }
 
 #[test]
-fn bird_takes_its_configuration() {
+fn bird_accepts_the_generated_configuration() {
     let text = config("bird");
     insta::assert_snapshot!(text, @r#"
         # Sessions with the nodes of a Tartan cluster: append this to bird.conf.
@@ -140,7 +140,7 @@ fn bird_takes_its_configuration() {
 }
 
 #[test]
-fn frr_takes_its_configuration() {
+fn frr_accepts_the_generated_configuration() {
     let text = config("frr");
     insta::assert_snapshot!(text, @r#"
         ! Sessions with the nodes of a Tartan cluster: append this to frr.conf.
@@ -204,7 +204,10 @@ fn frr_takes_its_configuration() {
         exit
         "#);
     assert_eq!(check("frr", &text), Ok(()));
-    assert!(check("frr", &text.replace("ttl-security", "ttl-safety")).is_err(), "the checker must parse the whole text");
+    assert!(
+        check("frr", &text.replace("ttl-security", "ttl-safety")).is_err(),
+        "the checker must parse the whole text"
+    );
 }
 
 #[test]
@@ -260,7 +263,7 @@ fn a_router_has_one_as_for_all_nodes() {
 }
 
 #[test]
-fn bfd_is_as_the_network_says_if_a_bgp_peer_names_the_router_too() {
+fn network_bfd_setting_applies_if_a_bgp_peer_names_the_router_too() {
     let router = json!({"address": "192.0.2.254", "asNumber": 65000, "bfd": true});
     let agent = Agent::with_objects(vec![network(&[router])]);
     let text = agent.tartan(&["bgp", "config", "--for", "bird"]).stdout;
@@ -269,7 +272,7 @@ fn bfd_is_as_the_network_says_if_a_bgp_peer_names_the_router_too() {
 }
 
 #[test]
-fn routers_take_routes_to_ip_pools_in_place_of_the_networks_own() {
+fn ip_pools_replace_the_network_pools_in_router_filters() {
     let agent = Agent::with_objects(vec![network(&[json!({"address": "192.0.2.254", "asNumber": 65000})])]);
     let text = agent.tartan(&["bgp", "config", "--for", "bird"]).stdout;
     let ranges = text.lines().find(|line| line.starts_with("define tartan_ipv4"));

@@ -4,9 +4,9 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Agent, Ran, run};
+use crate::harness::{Agent, RunResult, run};
 
-fn reading(words: &str, input: &str) -> Ran {
+fn reading(words: &str, input: &str) -> RunResult {
     run(Command::new(env!("CARGO_BIN_EXE_tartan")).args(words.split(' ')), input)
 }
 
@@ -45,7 +45,7 @@ fn canal_becomes_its_preset_and_keeps_its_encryption() {
 }
 
 #[test]
-fn a_felix_value_is_silent_only_if_tartan_does_what_it_says() {
+fn a_felix_setting_warns_unless_tartan_behaves_that_way() {
     for (action, is_silent) in [("Drop", false), ("Accept", true)] {
         let spec = format!("{{defaultEndpointToHostAction: {action}}}");
         let ran = reading("policy lint -f -", &object("FelixConfiguration", "default", &spec));

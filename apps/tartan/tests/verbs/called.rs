@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::harness::{Agent, run, tartan};
 
 #[test]
-fn as_a_kubectl_plugin_it_is_called_so() {
+fn usage_says_kubectl_tartan_when_run_as_a_plugin() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tartan"));
     let ran = run(command.arg0("/usr/bin/kubectl-tartan").args(["get", "--help"]), "");
     assert!(ran.stdout.contains("Usage: kubectl tartan get "), "{}", ran.stdout);
@@ -26,7 +26,7 @@ fn a_reader_that_stops_early_is_no_error() {
 }
 
 #[test]
-fn members_are_etcds_only() {
+fn etcd_members_requires_the_etcd_store() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tartan"));
     let ran = run(command.args(["lab", "up", "--etcd-members", "3"]), "");
     assert_eq!(ran.code, 2, "{ran:?}");
@@ -34,7 +34,7 @@ fn members_are_etcds_only() {
 }
 
 #[test]
-fn what_is_added_in_a_lab_can_be_removed_by_either_word() {
+fn lab_rm_and_remove_are_aliases() {
     for noun in ["node", "router", "pod", "fault"] {
         let [short, long] = ["rm", "remove"].map(|word| tartan(&["lab", noun, word, "--help"]));
         assert_eq!((long.code, long.stdout), (0, short.stdout), "{noun}");

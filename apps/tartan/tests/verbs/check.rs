@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use crate::harness::Agent;
 
 #[test]
-fn a_node_that_is_well_is_shown_with_what_was_looked_at() {
+fn check_lists_every_check_with_its_result() {
     let ran = Agent::new().tartan(&["check"]);
     assert_eq!(ran.code, 1, "a network has no block: {}", ran.stdout);
     insta::assert_snapshot!(ran.stdout, @r"
@@ -23,7 +23,7 @@ fn a_node_that_is_well_is_shown_with_what_was_looked_at() {
 }
 
 #[test]
-fn ways_are_shown_with_their_round_trips_and_one_that_fails_is_exit_code_1() {
+fn connectivity_shows_round_trips_and_exits_1_if_a_path_fails() {
     let agent = Agent::new();
     let all = agent.tartan(&["check", "connectivity"]);
     assert_eq!(all.code, 1);
@@ -42,7 +42,7 @@ fn ways_are_shown_with_their_round_trips_and_one_that_fails_is_exit_code_1() {
 }
 
 #[test]
-fn a_bundle_is_for_its_owner_and_never_written_over() {
+fn a_bundle_is_private_and_never_overwritten() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.tar.gz");
     let words = ["bundle", file.to_str().unwrap(), "--config", "/nowhere.toml"];

@@ -15,7 +15,10 @@ impl Objects {
     fn apply(&mut self, place: &str, object: &Object) {
         let new = serde_json::to_value(object.clone().from_source(None)).unwrap();
         if !new["spec"]["bgp"]["routeReflectorClusterID"].is_null() {
-            assert!(self.speaks_with(&new["metadata"]["labels"]), "{place}: no BGPPeer selects {new}");
+            assert!(
+                self.is_selected_as_peer(&new["metadata"]["labels"]),
+                "{place}: no BGPPeer selects {new}"
+            );
         }
         if let Some(old) = self.0.insert((object.kind().to_string(), object.name()), new.clone()) {
             assert!(has_all(&new, &old), "{place}: {new} undoes a part of {old}");
@@ -31,7 +34,7 @@ impl Objects {
 
     /// Returns true if a BGPPeer's `peerSelector` matches these labels. Such a node has BGP sessions even if it is not part of
     /// the full mesh.
-    fn speaks_with(&self, labels: &Value) -> bool {
+    fn is_selected_as_peer(&self, labels: &Value) -> bool {
         let labels: BTreeMap<String, String> = serde_json::from_value(labels.clone()).unwrap_or_default();
         let selectors = self.0.values().filter_map(|object| object["spec"]["peerSelector"].as_str());
         selectors.map(|text| text.parse::<ObjectSelector>().unwrap()).any(|one| one.matches(&labels))

@@ -17,24 +17,24 @@ use tempfile::TempDir;
 
 /// The exit code and output of a finished command.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct RunResult {
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
 /// Runs `tartan` with these arguments and empty standard input.
-pub(crate) fn tartan(words: &[&str]) -> Ran {
+pub(crate) fn tartan(words: &[&str]) -> RunResult {
     run(Command::new(env!("CARGO_BIN_EXE_tartan")).args(words), "")
 }
 
 /// Runs a command to completion, with `input` on standard input. This function does not set `TARTAN_SOCKET`.
-pub(crate) fn run(command: &mut Command, input: &str) -> Ran {
+pub(crate) fn run(command: &mut Command, input: &str) -> RunResult {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).ok();
     let output = child.wait_with_output().unwrap();
-    Ran {
+    RunResult {
         code: output.status.code().unwrap(),
         stdout: String::from_utf8(output.stdout).unwrap(),
         stderr: String::from_utf8(output.stderr).unwrap(),
@@ -44,12 +44,12 @@ pub(crate) fn run(command: &mut Command, input: &str) -> Ran {
 /// A mock agent, and a temporary directory for its socket and the test's files.
 pub(crate) struct Agent {
     folder: TempDir,
-    handler: Arc<Prepared>,
+    handler: Arc<MockHandler>,
     _serving: Serving,
 }
 
 #[derive(Default)]
-struct Prepared {
+struct MockHandler {
     failure: Option<Failure>,
     empty: bool,
     unhealthy: bool,
@@ -70,9 +70,9 @@ struct Prepared {
     asked: Mutex<Vec<Request>>,
 }
 
-impl Handler for Prepared {
+impl Handler for MockHandler {
     fn handle(&self, request: Request, _: Option<OwnedFd>, _: Client) -> Answer {
-        let unread = unread_by_release_0_1_0(&request).filter(|_| self.is_release_0_1_0);
+        let unread = rejection_by_release_0_1_0(&request).filter(|_| self.is_release_0_1_0);
         let answer = match self.failure.as_ref().or(unread.as_ref()) {
             Some(failure) => Answer::Error(failure.clone()),
             None if self.empty => Answer::Ok(json!([])),
@@ -115,59 +115,59 @@ impl Handler for Prepared {
 
 impl Agent {
     pub(crate) fn new() -> Agent {
-        Agent::serving(Prepared::default())
+        Agent::serving(MockHandler::default())
     }
 
     pub(crate) fn empty() -> Agent {
-        Agent::serving(Prepared { empty: true, ..Prepared::default() })
+        Agent::serving(MockHandler { empty: true, ..MockHandler::default() })
     }
 
     pub(crate) fn unhealthy() -> Agent {
-        Agent::serving(Prepared { unhealthy: true, ..Prepared::default() })
+        Agent::serving(MockHandler { unhealthy: true, ..MockHandler::default() })
     }
 
     /// Returns a mock agent that has these objects instead of the default ones of their kinds.
     pub(crate) fn with_objects(objects: Vec<(ObjectKind, Value)>) -> Agent {
-        Agent::serving(Prepared { objects, ..Prepared::default() })
+        Agent::serving(MockHandler { objects, ..MockHandler::default() })
     }
 
     /// Returns a mock agent that reports the first conditions before an `apply`, and the second ones after it.
     pub(crate) fn with_conditions(conditions: [Value; 2]) -> Agent {
-        Agent::serving(Prepared { conditions: Some(conditions), ..Prepared::default() })
+        Agent::serving(MockHandler { conditions: Some(conditions), ..MockHandler::default() })
     }
 
     /// Returns a mock agent that simulates a restart on request.
     pub(crate) fn restarting() -> Agent {
-        Agent::serving(Prepared { restarts: true, ..Prepared::default() })
+        Agent::serving(MockHandler { restarts: true, ..MockHandler::default() })
     }
 
     /// Returns a mock agent whose password test reports these peers. The password file is `password` in the agent's directory.
     pub(crate) fn with_password_test(peers: Value) -> Agent {
         let password_test = json!({"file": "password", "peers": peers});
-        Agent::serving(Prepared { password_test, ..Prepared::default() })
+        Agent::serving(MockHandler { password_test, ..MockHandler::default() })
     }
 
     /// Returns a mock agent whose node runs an old release, which supports only the original kinds of objects.
     pub(crate) fn with_old_node() -> Agent {
-        Agent::serving(Prepared { is_old: true, ..Prepared::default() })
+        Agent::serving(MockHandler { is_old: true, ..MockHandler::default() })
     }
 
     /// Returns a mock agent whose count of denied packets keeps growing.
     pub(crate) fn refusing() -> Agent {
-        Agent::serving(Prepared { is_refusing: true, ..Prepared::default() })
+        Agent::serving(MockHandler { is_refusing: true, ..MockHandler::default() })
     }
 
     /// Returns a mock agent that handles Services and `explain` as release 0.1.0 does.
     pub(crate) fn of_release_0_1_0() -> Agent {
-        Agent::serving(Prepared { is_release_0_1_0: true, ..Prepared::default() })
+        Agent::serving(MockHandler { is_release_0_1_0: true, ..MockHandler::default() })
     }
 
     pub(crate) fn failing(code: FailureCode, message: &str) -> Agent {
         let failure = Some(Failure { code, message: message.into() });
-        Agent::serving(Prepared { failure, ..Prepared::default() })
+        Agent::serving(MockHandler { failure, ..MockHandler::default() })
     }
 
-    fn serving(prepared: Prepared) -> Agent {
+    fn serving(prepared: MockHandler) -> Agent {
         let folder = tempfile::tempdir().unwrap();
         let handler = Arc::new(prepared);
         let server = Server::bind(&folder.path().join("tartand.sock")).unwrap();
@@ -178,11 +178,11 @@ impl Agent {
         self.folder.path().join("tartand.sock")
     }
 
-    pub(crate) fn tartan(&self, words: &[&str]) -> Ran {
+    pub(crate) fn tartan(&self, words: &[&str]) -> RunResult {
         self.tartan_reading(words, "")
     }
 
-    pub(crate) fn tartan_reading(&self, words: &[&str], input: &str) -> Ran {
+    pub(crate) fn tartan_reading(&self, words: &[&str], input: &str) -> RunResult {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tartan"));
         run(command.args(words).env("TARTAN_SOCKET", self.socket()).current_dir(&self.folder), input)
     }
@@ -205,7 +205,7 @@ impl Agent {
 }
 
 /// Returns the error with which release 0.1.0 rejects a request that contains a Service, or `None` for other requests.
-fn unread_by_release_0_1_0(request: &Request) -> Option<Failure> {
+fn rejection_by_release_0_1_0(request: &Request) -> Option<Failure> {
     let service = ObjectKind::Policy(PolicyObjectKind::Service);
     let reason = match request {
         Request::Apply { objects } | Request::Plan { objects }

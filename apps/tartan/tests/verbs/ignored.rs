@@ -119,7 +119,7 @@ fn denying_a_multicast_range_to_pods_is_a_finding() {
 }
 
 #[test]
-fn common_slips_get_advice() {
+fn common_mistakes_get_advice() {
     let policy = |kind: &str, port: &str| {
         format!(
             "apiVersion: networking.k8s.io/v1\nkind: {kind}\nmetadata: {{name: a}}\nspec: {{podSelector: {{}}, ingress: [{{ports: [{{port: {port}}}]}}]}}\n"

@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::harness::{Agent, Ran, run, tartan};
+use crate::harness::{Agent, RunResult, run, tartan};
 
 /// A fake kubectl script. It logs its arguments to the file `asked`. Each file in `pods` represents an agent pod, and holds the
 /// path of a mock agent's socket.
@@ -91,7 +91,7 @@ impl Cluster {
         fs::read_to_string(self.folder.path().join(file)).unwrap()
     }
 
-    fn kubectl_tartan(&self, words: &[&str]) -> Ran {
+    fn kubectl_tartan(&self, words: &[&str]) -> RunResult {
         run(&mut self.command(words), "")
     }
 
@@ -106,7 +106,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_node_that_should_have_an_agent_and_has_none_is_a_row() {
+fn a_node_with_a_missing_agent_is_listed() {
     let cluster = Cluster::of(vec![Agent::new()]);
     cluster.write("daemonsets.json", r#"{"items": [{"spec": {"template": {}}}]}"#);
     cluster.write("nodes.json", r#"{"items": [{"metadata": {"name": "n1"}}, {"metadata": {"name": "n2"}}]}"#);
@@ -155,7 +155,7 @@ fn one_node_answers_as_its_agent_does() {
 }
 
 #[test]
-fn the_node_of_the_client_explains() {
+fn explain_is_sent_to_the_node_of_the_client() {
     let cluster = Cluster::of(vec![Agent::new(), Agent::new()]);
     cluster.kubectl_tartan(&["explain", "shop/web", "db:5432"]);
     assert_eq!((cluster.agents[0].asked().len(), cluster.agents[1].asked().len()), (0, 1));
@@ -183,7 +183,7 @@ fn a_node_that_does_not_answer_is_named_after_the_others() {
 }
 
 #[test]
-fn verbs_about_a_machine_want_one() {
+fn node_local_commands_require_a_node() {
     let cluster = Cluster::of(vec![Agent::new()]);
     for words in [["init"].as_slice(), &["join"], &["denied", "-f"], &["node", "leave"], &["bundle"]] {
         let ran = cluster.kubectl_tartan(words);
@@ -202,7 +202,7 @@ fn verbs_about_a_machine_want_one() {
 
 /// The kubectl plugin is also installed on machines whose store is not Kubernetes.
 #[test]
-fn without_a_cluster_it_is_about_this_machine() {
+fn without_a_cluster_commands_run_against_this_machine() {
     let folder = tempfile::tempdir().unwrap();
     let config = folder.path().join("tartand.toml");
     let join = |store: &str| {
@@ -223,7 +223,7 @@ fn without_a_cluster_it_is_about_this_machine() {
 }
 
 #[test]
-fn nodes_are_cleaned_one_after_the_other_and_then_the_rest_goes() {
+fn uninstall_cleans_nodes_in_turn_and_then_deletes_cluster_objects() {
     let cluster = Cluster::installed(vec![Agent::new(), Agent::new()]);
     let ran = cluster.kubectl_tartan(&["uninstall"]);
     assert!(ran.code == 2 && ran.stderr.contains("default/p1"), "{ran:?}");
@@ -251,7 +251,7 @@ fn nodes_are_cleaned_one_after_the_other_and_then_the_rest_goes() {
 /// In a cluster that is migrating from flannel, flannel runs only on nodes labeled `tartan.dev/agent=disabled`. The uninstall
 /// must keep that label.
 #[test]
-fn an_uninstall_takes_no_other_network_off_its_nodes() {
+fn uninstall_keeps_the_node_label_that_another_network_needs() {
     let cluster = Cluster::installed(vec![Agent::new()]);
     let pod = json!({"nodeSelector": {"tartan.dev/agent": "disabled"}});
     let flannel = json!({"items": [{"spec": {"template": {"spec": pod}}}]});
@@ -270,7 +270,7 @@ fn an_uninstall_without_the_daemonset_says_how_to_clean_the_nodes() {
 }
 
 #[test]
-fn the_last_word_after_a_node_is_cleaned_is_about_its_pods() {
+fn node_uninstall_ends_with_advice_about_its_pods() {
     let cluster = Cluster::installed(vec![Agent::new(), Agent::new()]);
     let ran = cluster.kubectl_tartan(&["uninstall", "--node", "n2", "--yes"]);
     assert_eq!(ran.code, 0, "{ran:?}");
@@ -281,7 +281,7 @@ fn the_last_word_after_a_node_is_cleaned_is_about_its_pods() {
 
 /// As PID 1 of its container, the process would ignore SIGTERM unless it has a handler, and would delay every upgrade.
 #[test]
-fn the_container_that_serves_metrics_ends_when_it_is_asked_to() {
+fn serve_metrics_exits_on_sigterm() {
     let words = ["serve-metrics", "--address", "127.0.0.1", "--port", "0", "--from", "127.0.0.1:8475"];
     let mut command = Command::new(env!("CARGO_BIN_EXE_tartan"));
     command.args(words).env("KUBERNETES_SERVICE_HOST", "127.0.0.1").env("KUBERNETES_SERVICE_PORT", "443");

@@ -104,7 +104,7 @@ fn status_as_json() {
 }
 
 #[test]
-fn status_of_a_node_that_is_not_healthy_is_a_no() {
+fn status_of_an_unhealthy_node_exits_1() {
     let ran = Agent::unhealthy().tartan(&["status"]);
     assert_eq!((ran.code, ran.stderr.as_str()), (1, ""));
     let lines: Vec<&str> = ran.stdout.lines().skip(1).take(3).collect();
@@ -268,7 +268,7 @@ fn objects_as_a_table_and_as_yaml() {
 }
 
 #[test]
-fn every_verb_has_json_of_its_fields() {
+fn json_output_has_the_expected_fields() {
     let fields = |verb: &str| -> Vec<String> {
         let answer: Value = serde_json::from_str(&shown(&["-o", "json", verb])).unwrap();
         answer[0].as_object().unwrap().keys().cloned().collect()
@@ -362,7 +362,7 @@ fn apply_reads_files_folders_and_standard_input_in_order() {
 }
 
 #[test]
-fn what_get_writes_apply_reads() {
+fn apply_accepts_the_output_of_get() {
     let agent = Agent::new();
     let yaml = agent.tartan(&["get", "clusternetwork", "-o", "yaml"]).stdout;
     let ran = agent.tartan_reading(&["apply", "-f", "-"], &yaml);
@@ -399,7 +399,7 @@ fn nothing_is_sent_when_any_file_has_an_error() {
 }
 
 #[test]
-fn an_agent_that_is_away_has_exit_code_3() {
+fn an_unreachable_agent_gives_exit_code_3() {
     let ran = tartan(&["status", "--socket", "/nonexistent/tartand.sock"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (3, ""));
     insta::assert_snapshot!(ran.stderr, @r#"error: cannot reach the agent at /nonexistent/tartand.sock: No such file or directory; is tartand running? start it with `systemctl start tartand` or specify its socket with --socket"#);
@@ -409,7 +409,7 @@ fn an_agent_that_is_away_has_exit_code_3() {
 }
 
 #[test]
-fn the_agents_refusals_have_their_exit_codes() {
+fn agent_errors_map_to_exit_codes() {
     let codes = [
         (FailureCode::Invalid, 2),
         (FailureCode::NotFound, 1),
@@ -424,7 +424,7 @@ fn the_agents_refusals_have_their_exit_codes() {
 }
 
 #[test]
-fn what_is_not_there_is_a_no() {
+fn a_missing_object_exits_1_and_an_empty_list_exits_0() {
     let agent = Agent::empty();
     let ran = agent.tartan(&["get", "clusternetwork", "blue"]);
     assert_eq!(ran.code, 1);
@@ -482,7 +482,7 @@ fn wrong_usage_has_exit_code_2() {
 }
 
 #[test]
-fn flags_stand_before_or_behind_the_verb() {
+fn global_flags_work_before_or_after_the_command() {
     let agent = Agent::new();
     let socket = agent.socket();
     let socket = socket.to_str().unwrap();
@@ -559,7 +559,7 @@ fn every_help_has_an_example() {
 }
 
 #[test]
-fn leaving_is_a_no_if_something_stays_behind() {
+fn node_leave_exits_1_if_something_remains_in_the_kernel() {
     let agent = Agent::new();
     let ran = agent.tartan(&["node", "leave"]);
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{}", ran.stdout);

@@ -25,7 +25,7 @@ fn a_password_is_printed_once() {
 }
 
 #[test]
-fn a_password_file_is_for_its_owner_and_not_replaced() {
+fn a_password_file_is_private_and_never_replaced() {
     let agent = Agent::new();
     let ran = agent.tartan(&["mesh", "password", "password"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "wrote password; copy it to the other nodes\n"));
@@ -39,7 +39,11 @@ fn a_password_file_is_for_its_owner_and_not_replaced() {
     assert_eq!(agent.tartan(&["mesh", "password", "--next", "password"]).code, 0);
     let both = lines(&agent);
     assert_eq!((both.len(), &both[0]), (2, &first[0]));
-    assert_eq!(agent.tartan(&["mesh", "password", "--next", "password"]).code, 2, "the file already has two passwords");
+    assert_eq!(
+        agent.tartan(&["mesh", "password", "--next", "password"]).code,
+        2,
+        "the file already has two passwords"
+    );
     assert_eq!(lines(&agent), both);
     assert_eq!(agent.tartan(&["mesh", "password", "--next", "missing"]).code, 2);
     assert_eq!(agent.tartan(&["mesh", "password", "--next"]).code, 2);

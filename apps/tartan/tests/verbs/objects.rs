@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::harness::{Agent, tartan};
 
 #[test]
-fn what_policies_are_made_of_has_tables() {
+fn get_prints_a_table_for_each_kind() {
     let agent = Agent::new();
     let shown = |words: &[&str]| agent.tartan(words).stdout;
     insta::assert_snapshot!(shown(&["get", "netpol"]), @r"

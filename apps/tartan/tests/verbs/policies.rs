@@ -40,7 +40,7 @@ fn folders() -> Agent {
 }
 
 #[test]
-fn a_plan_tells_what_becomes_of_connections() {
+fn a_plan_reports_the_effect_on_connections() {
     let agent = Agent::new();
     agent.write("policy.yaml", POLICY);
     let ran = agent.tartan(&["plan", "-f", "policy.yaml"]);
@@ -66,7 +66,7 @@ fn a_plan_tells_what_becomes_of_connections() {
 }
 
 #[test]
-fn staged_policies_are_held_against_living_connections() {
+fn staged_policies_are_checked_against_established_connections() {
     let ran = Agent::new().tartan(&["denied", "--staged"]);
     assert!(ran.stdout.contains("shop/db (10.244.1.3)   tcp 5432"), "{ran:?}");
     assert_eq!(Agent::empty().tartan(&["denied", "--staged"]).stdout, "no connection would be cut\n");
@@ -125,7 +125,7 @@ fn rules_without_effect_are_found_without_an_agent() {
 /// Without pods in the files, an unmatched selector is normally not a finding, because the pods may be in other files. It is a
 /// finding if it uses the label keys of host endpoints, which no known pod has.
 #[test]
-fn policies_about_nodes_are_judged_without_pods() {
+fn host_endpoint_policies_are_linted_without_pods() {
     let agent = folders();
     let nodes = |selector: &str| {
         format!(
@@ -156,7 +156,7 @@ spec: {{selector: {selector}, ingress: [{{action: Allow, protocol: TCP}}]}}
 }
 
 #[test]
-fn settings_that_lead_past_the_agent_are_found_in_files() {
+fn lint_finds_mesh_settings_that_bypass_the_agent() {
     let agent = folders();
     let text = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: istio, namespace: istio-system}\ndata:\n  mesh: |\n    \
                 extensionProviders: [{name: tartan, envoyExtAuthzGrpc: {failOpen: true}}]\n";
@@ -201,7 +201,7 @@ fn expectations_are_tested_up_to_the_first_file_with_a_difference() {
 }
 
 #[test]
-fn an_older_agent_does_not_answer_another_question() {
+fn explain_fails_if_an_older_agent_would_ignore_options() {
     let (agent, old) = (Agent::new(), Agent::of_release_0_1_0());
     let explain =
         |agent: &Agent, words: &[&str]| agent.tartan(&[["explain", "web"].as_slice(), words].concat());
@@ -261,7 +261,7 @@ fn the_example_fits_one_screen_and_filters_narrow_it() {
 }
 
 #[test]
-fn nodes_that_do_not_know_a_kind_are_named() {
+fn apply_names_nodes_that_do_not_support_a_kind() {
     let agent = Agent::new();
     let set = |version: &str, kind: &str, spec: &str| {
         format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: x}}\nspec: {spec}\n")
@@ -280,7 +280,7 @@ fn nodes_that_do_not_know_a_kind_are_named() {
 }
 
 #[test]
-fn services_of_applications_do_not_stand_in_the_way_of_older_agents() {
+fn services_in_manifests_do_not_break_older_agents() {
     let service = "apiVersion: v1\nkind: Service\nmetadata: {name: db, namespace: shop}\nspec: {ports: [{port: 5432}]}\n";
     let application = format!("{service}---\n{POLICY}");
     let agent = Agent::of_release_0_1_0();

@@ -14,7 +14,7 @@ use nix::sys::socket::{
 use tartan_api::explain::{Explain, Explanation, Party, ProbeOutcome, ProbeResult, Verdict};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_kernel::{EchoSockets, netns};
-use tartan_model::NetnsPlace;
+use tartan_model::NetnsLocation;
 use tartan_probe::{PathSet, Probe, encode};
 
 use crate::node::random_u64;
@@ -66,7 +66,7 @@ impl TestPacket {
     /// Sends the packet from a pod's namespace, or from the node's, and compares the outcome with the verdict.
     pub(super) fn send(
         &self,
-        place: Option<&NetnsPlace>,
+        place: Option<&NetnsLocation>,
         explained: &Explanation,
         announce: Announce<'_>,
     ) -> Result<ProbeResult, Failure> {
@@ -170,7 +170,7 @@ fn icmp_sender(socket: RawFd) -> Option<IpAddr> {
 }
 
 /// Opens a pod's network namespace. Fails if its path now refers to a different namespace.
-fn open(place: &NetnsPlace) -> io::Result<OwnedFd> {
+fn open(place: &NetnsLocation) -> io::Result<OwnedFd> {
     let found = netns::open(Path::new(&place.path)).map_err(io::Error::other)?;
     let is_same = netns::id(found.as_fd()).map_err(io::Error::other)? == (place.device, place.inode);
     is_same.then_some(found).ok_or_else(|| {

@@ -2,7 +2,7 @@
 //! connections.
 //!
 //! Each deletion pass (a sweep) reads the whole table, so a new pod waits for one only if its address may still have
-//! entries. docs/decisions/0038-flows-belong-to-pods.md explains the design.
+//! entries. docs/decisions/0038-conntrack-cleanup-on-address-reuse.md explains the design.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

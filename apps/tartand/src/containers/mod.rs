@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tartan_api::docker::SOCKET;
-use tartan_http::{Limits, Listen, Serving, serve_within};
+use tartan_http::{Limits, Listen, Serving, serve_with_limits};
 use tartan_kernel::netns;
 use tartan_model::AttachmentKey;
 
@@ -88,7 +88,7 @@ impl Containers {
         thread::Builder::new().name("docker".into()).spawn(watch).context("cannot start a thread")?;
         let driver = Driver::new(netns, docker, shared.clone());
         let listen = Listen::Unix(run_dir.join(SOCKET));
-        let driver = serve_within(&listen, Arc::new(driver), LIMITS)
+        let driver = serve_with_limits(&listen, Arc::new(driver), LIMITS)
             .context("cannot start the Docker network driver")?;
         let podman = Podman::new(config.podman.clone(), inbox);
         podman.resume();

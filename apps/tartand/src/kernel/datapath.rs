@@ -78,7 +78,7 @@ impl DatapathSync {
         }
         let Some(datapath) = &mut self.datapath else { return Ok(()) };
         if is_due {
-            datapath.distrust();
+            datapath.invalidate_cached_state();
         }
         datapath.set(wanted)
     }

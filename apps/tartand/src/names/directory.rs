@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tartan_api::container::NAME_SERVERS;
 use tartan_decide::{AddressOwner, query};
-use tartan_dns::{Client, Directory, Health, NotNow, Owner};
+use tartan_dns::{Client, Directory, Health, LookupUnavailable, Owner};
 use tartan_model::{NodeId, Runtime};
 
 use crate::cluster::{ClusterBackend, Members};
@@ -45,9 +45,9 @@ impl ContainerDirectory {
 
     fn ask<T: Send + 'static>(
         &self,
-        answer: impl FnOnce(&View<'_>) -> Result<T, NotNow> + Send + 'static,
-    ) -> Result<T, NotNow> {
-        self.inbox.ask(Needs::NOTHING, LOOKUP_TIMEOUT, answer).unwrap_or(Err(NotNow))
+        answer: impl FnOnce(&View<'_>) -> Result<T, LookupUnavailable> + Send + 'static,
+    ) -> Result<T, LookupUnavailable> {
+        self.inbox.ask(Needs::NOTHING, LOOKUP_TIMEOUT, answer).unwrap_or(Err(LookupUnavailable))
     }
 
     /// Returns true if the cluster considers a node's agent dead. Only one lookup at a time waits for the store.
@@ -91,7 +91,12 @@ impl Directory for ContainerDirectory {
     /// Returns the addresses for a name, without containers on nodes that do not answer probes. If that leaves none,
     /// only nodes that the cluster considers dead are omitted, because a firewall may drop the probes to a working
     /// node. Of the rest, healthy containers are preferred.
-    fn addresses(&self, name: &str, client: IpAddr, health: Health) -> Result<Vec<IpAddr>, NotNow> {
+    fn addresses(
+        &self,
+        name: &str,
+        client: IpAddr,
+        health: Health,
+    ) -> Result<Vec<IpAddr>, LookupUnavailable> {
         let name = name.to_owned();
         let (silent, answering): (Vec<_>, Vec<_>) = self.ask(move |view| {
             let world = view.state.world();
@@ -106,7 +111,7 @@ impl Directory for ContainerDirectory {
             let is_known = !found.is_empty() || world.local.in_sync();
             is_known
                 .then(|| found.into_iter().partition(|(node, ..)| view.prober.is_silent(node)))
-                .ok_or(NotNow)
+                .ok_or(LookupUnavailable)
         })?;
         let mut containers = match answering.is_empty() {
             true => silent.into_iter().filter(|(node, ..)| !self.is_dead(node)).collect(),
@@ -120,10 +125,12 @@ impl Directory for ContainerDirectory {
         Ok(addresses.into_iter().collect())
     }
 
-    fn owner(&self, address: IpAddr, client: IpAddr) -> Result<Owner, NotNow> {
+    fn owner(&self, address: IpAddr, client: IpAddr) -> Result<Owner, LookupUnavailable> {
         self.ask(move |view| match query::address_owner(view.state.world(), address, Some(client)) {
             AddressOwner::Container(name) => Ok(Owner::Container(name.to_string())),
-            AddressOwner::Unused => view.state.world().local.in_sync().then_some(Owner::Nobody).ok_or(NotNow),
+            AddressOwner::Unused => {
+                view.state.world().local.in_sync().then_some(Owner::Nobody).ok_or(LookupUnavailable)
+            }
             AddressOwner::Outside => Ok(Owner::Outside),
         })
     }

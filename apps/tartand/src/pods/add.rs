@@ -10,7 +10,7 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::query::add_result;
 use tartan_decide::{AddressRequest, Attach, Choice, EndpointChoice, Phase, Refused, Scope, Update, query};
 use tartan_fault::{Point, reach};
-use tartan_model::{AttachmentKey, Mac, NameError, NetnsPlace, Runtime};
+use tartan_model::{AttachmentKey, Mac, NameError, NetnsLocation, Runtime};
 use tracing::info;
 
 use crate::conntrack::Sweeper;
@@ -208,7 +208,7 @@ impl Pods {
         add: &Add,
         given: BorrowedFd<'_>,
         kernel: &impl NodeKernel,
-    ) -> Result<NetnsPlace, Failure> {
+    ) -> Result<NetnsLocation, Failure> {
         if add.netns.len() > MAX_PATH {
             return Err(invalid(add, "the path of its network namespace is too long"));
         }
@@ -218,11 +218,11 @@ impl Pods {
         };
         if self.own_netns == (device, inode) {
             if is_from_docker(add) {
-                return Ok(NetnsPlace::unmade(add.netns.clone()));
+                return Ok(NetnsLocation::unmade(add.netns.clone()));
             }
             return Err(invalid(add, "its network namespace is the node's own"));
         }
-        Ok(NetnsPlace { path: add.netns.clone(), device, inode })
+        Ok(NetnsLocation { path: add.netns.clone(), device, inode })
     }
 
     /// Detaches a container's previous interface if the container is added again in another namespace. That happens
@@ -233,7 +233,7 @@ impl Pods {
     fn remove_previous_attachment(
         &mut self,
         add: &Add,
-        place: &NetnsPlace,
+        place: &NetnsLocation,
         state: &mut NodeState,
         kernel: &KernelSync<impl NodeKernel>,
     ) -> bool {
@@ -417,7 +417,7 @@ pub(super) fn is_retryable(refused: &Refused, state: &NodeState) -> bool {
 /// routes.
 fn attach(
     add: &Add,
-    place: NetnsPlace,
+    place: NetnsLocation,
     netns: BorrowedFd<'_>,
     kernel: &impl NodeKernel,
 ) -> Result<Attach, Failure> {

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::{EndpointChoice, Refused, Reservation, Scope, Update};
-use tartan_model::{AttachmentKey, HostPort, InterfaceAddress, NetnsPlace};
+use tartan_model::{AttachmentKey, HostPort, InterfaceAddress, NetnsLocation};
 
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::pods::add::{ADD_TIMEOUT, code_of, is_retryable};
@@ -194,7 +194,7 @@ fn enter(mut choice: EndpointChoice, kernel: &impl NodeKernel) -> Result<Option<
     if !inside::is_up(kernel, &choice.endpoint.pod, &interface, netns.as_fd())? {
         return Ok(None);
     }
-    choice.endpoint.netns = NetnsPlace { path, device, inode };
+    choice.endpoint.netns = NetnsLocation { path, device, inode };
     choice.endpoint.inside = Some(interface);
     inside::set_up(kernel, &choice, netns.as_fd())?;
     Ok(Some(choice))

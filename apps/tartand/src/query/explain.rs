@@ -8,7 +8,7 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::TakenPort;
 use tartan_decide::{ExplainError, RoutingState, query};
-use tartan_model::{Family, IfName, NetnsPlace, NetworkName, NodeId, Path};
+use tartan_model::{Family, IfName, NetnsLocation, NetworkName, NodeId, Path};
 use tartan_probe::Health;
 
 use crate::cluster::Members;
@@ -47,7 +47,7 @@ impl View<'_> {
     }
 
     /// Returns the network namespace of the pod with this address, or `None` if the address is this node's own.
-    pub(crate) fn namespace_of(&self, client: IpAddr) -> Result<Option<NetnsPlace>, Failure> {
+    pub(crate) fn namespace_of(&self, client: IpAddr) -> Result<Option<NetnsLocation>, Failure> {
         let world = self.state.world();
         let mut pods = world.workloads.endpoints().map(|attached| &attached.endpoint);
         if let Some(pod) = pods.find(|pod| pod.addresses.contains(&client)) {

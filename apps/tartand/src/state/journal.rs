@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use tartan_decide::{PathState, Record, Update};
-use tartan_model::{AttachmentKey, Cidr, Endpoint, NetnsPlace, NetworkName, Path};
+use tartan_model::{AttachmentKey, Cidr, Endpoint, NetnsLocation, NetworkName, Path};
 use tartan_store::{BlockKey, Durability, Entry, Expect, Sqlite, Store};
 use tracing::{info, warn};
 
@@ -49,7 +49,7 @@ pub struct Journal {
     boot: Option<String>,
     /// The number of transactions since the last checkpoint.
     written: Cell<u32>,
-    /// Must be dropped after `store`; see [`Sqlite::leave_log`].
+    /// Must be dropped after `store`; see [`Sqlite::disable_auto_checkpoint`].
     log: Checkpointer,
     /// The error of the last failed write, until a retry succeeds.
     status: Result<(), String>,
@@ -87,7 +87,7 @@ impl Journal {
         let path = state_dir.join("records.db");
         let open = || Sqlite::open(&path).context("cannot open the node's pod records");
         let (store, other) = (open()?, open()?);
-        store.leave_log()?;
+        store.disable_auto_checkpoint()?;
         Ok(Journal {
             store,
             boot,
@@ -317,7 +317,7 @@ fn netns_exists(endpoint: &Endpoint) -> bool {
 }
 
 /// Returns true if the path of a pod's network namespace still refers to that namespace.
-pub(crate) fn is_same_netns(place: &NetnsPlace) -> bool {
+pub(crate) fn is_same_netns(place: &NetnsLocation) -> bool {
     std::fs::metadata(&place.path)
         .is_ok_and(|found| (found.dev(), found.ino()) == (place.device, place.inode))
 }

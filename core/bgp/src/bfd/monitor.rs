@@ -14,15 +14,15 @@ use super::{Packet, Session, State, Timing};
 use crate::Moment;
 
 /// Number of consecutive unanswered probes after which a peer's kernel is considered down.
-const QUESTIONS: u32 = 3;
+const MAX_UNANSWERED_PROBES: u32 = 3;
 /// Timeout of a kernel probe. It is short because the peer is on the same link, and its kernel answers without involving a
 /// process.
-const ANSWER_TIME: Duration = Duration::from_millis(70);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(70);
 /// Interval between kernel probes while the peer refuses the connection, that is, while no process listens.
-const PAUSE: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between kernel probes while a process listens on the peer. If that process hangs, the probes of all nodes fill its
 /// accept queue, and a kernel with a full queue stops answering.
-const LONG_PAUSE: Duration = Duration::from_secs(30);
+const LISTENER_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Settings for monitoring one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct Watch {
     /// BFD timers, which determine how fast a failure is detected.
     pub timing: Timing,
     /// True if the peer is a node. A node is considered down only if its kernel also fails to answer probes.
-    pub asks_kernel: bool,
+    pub probes_kernel: bool,
 }
 
 /// How a peer was found to be unreachable.
@@ -48,7 +48,7 @@ pub enum MonitorOutput {
     /// Send this datagram to the peer.
     Send(IpAddr, Vec<u8>),
     /// Probe the peer's kernel with a TCP connection to its BGP speaker. Pass the result to [`Monitor::kernel_answered`].
-    AskKernel(IpAddr),
+    ProbeKernel(IpAddr),
     /// The BFD session with the peer is up.
     Up(IpAddr),
     /// A peer that was up has become unreachable.
@@ -98,7 +98,7 @@ impl Monitor {
     pub fn set_peers(&mut self, peers: &BTreeMap<IpAddr, Option<Watch>>, now: Moment) {
         let (kept, ended): (BTreeMap<_, _>, BTreeMap<_, _>) = mem::take(&mut self.peers)
             .into_iter()
-            .partition(|(address, peer)| peers.get(address).is_some_and(|watch| peer.goes_on(*watch)));
+            .partition(|(address, peer)| peers.get(address).is_some_and(|watch| peer.can_continue(*watch)));
         self.peers = kept;
         self.end(ended);
         for (address, watch) in peers {
@@ -144,7 +144,7 @@ impl Monitor {
     /// (`is_listening`) and a refused one prove that the kernel is running.
     pub fn kernel_answered(&mut self, address: IpAddr, is_listening: bool, now: Moment) {
         if let Some(check) = self.peers.get_mut(&address).and_then(|peer| peer.check.as_mut()) {
-            let pause = if is_listening { LONG_PAUSE } else { PAUSE };
+            let pause = if is_listening { LISTENER_PROBE_INTERVAL } else { PROBE_INTERVAL };
             *check = KernelCheck { unanswered: 0, ask_at: now + pause };
         }
     }
@@ -186,7 +186,7 @@ impl Monitor {
             peer.check = None;
             self.outputs.push(MonitorOutput::Up(address));
         } else if was_up && !is_up {
-            if peer.watch.asks_kernel {
+            if peer.watch.probes_kernel {
                 // Probe even if the peer shut the session down itself: its machine may be about to stop.
                 peer.check = Some(KernelCheck { unanswered: 0, ask_at: now });
             } else if !peer.session.is_ended_by_peer() {
@@ -199,22 +199,22 @@ impl Monitor {
     fn check_kernel(&mut self, address: IpAddr, now: Moment) {
         let Some(peer) = self.peers.get_mut(&address) else { return };
         let Some(check) = peer.check.filter(|check| check.ask_at <= now) else { return };
-        let is_gone = check.unanswered == QUESTIONS;
-        let next = KernelCheck { unanswered: check.unanswered + 1, ask_at: now + ANSWER_TIME };
+        let is_gone = check.unanswered == MAX_UNANSWERED_PROBES;
+        let next = KernelCheck { unanswered: check.unanswered + 1, ask_at: now + PROBE_TIMEOUT };
         peer.check = (!is_gone).then_some(next);
         let failed = MonitorOutput::Failed(address, Failure::Kernel);
-        self.outputs.push(if is_gone { failed } else { MonitorOutput::AskKernel(address) });
+        self.outputs.push(if is_gone { failed } else { MonitorOutput::ProbeKernel(address) });
     }
 }
 
 impl Peer {
     /// Returns true if the session can continue with the new monitoring settings.
-    fn goes_on(&self, watch: Option<Watch>) -> bool {
+    fn can_continue(&self, watch: Option<Watch>) -> bool {
         match watch {
             Some(watch) => watch == self.watch,
             // Keep an unmonitored session only with a router. Between two nodes, neither side would ever end it, and ending it
             // is harmless because each node probes the other's kernel.
-            None => !self.watch.asks_kernel && self.session.state() == State::Up,
+            None => !self.watch.probes_kernel && self.session.state() == State::Up,
         }
     }
 

@@ -140,7 +140,7 @@ mod tests {
 
     /// Checks the wire format. The intervals in the expected bytes are 200,000 and 300,000 µs.
     #[test]
-    fn it_is_as_in_the_rfc() {
+    fn wire_format_matches_the_rfc() {
         let bytes: [[u8; 4]; 6] = [
             [0x23, 0xe0, 5, 24],
             [0, 0, 0, 7],
@@ -155,7 +155,7 @@ mod tests {
 
     /// Checks the discard rules of RFC 5880, section 6.8.6, in the order in which it lists them.
     #[test]
-    fn packets_that_must_be_discarded_are() {
+    fn invalid_packets_are_discarded() {
         let changed = |change: fn(&mut Vec<u8>)| {
             let mut datagram = packet().encode();
             change(&mut datagram);

@@ -8,7 +8,7 @@ use super::{Packet, State};
 use crate::Moment;
 
 /// Minimum transmit interval while a session is not up (RFC 5880, section 6.8.3).
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_TX_INTERVAL: Duration = Duration::from_secs(1);
 
 // Diagnostic codes, which give the reason for the last state change (RFC 5880, section 4.1).
 const NO_DIAGNOSTIC: u8 = 0;
@@ -140,7 +140,7 @@ impl Session {
     fn send(&mut self, is_final: bool, now: Moment) {
         self.packets.push(self.packet(is_final).encode());
         let pace = self.pace();
-        self.send_at = pace.map(|pace| now + self.spread(pace));
+        self.send_at = pace.map(|pace| now + self.jittered(pace));
     }
 
     fn packet(&self, is_final: bool) -> Packet {
@@ -161,7 +161,7 @@ impl Session {
 
     fn min_send(&self) -> Duration {
         let is_up = self.state == State::Up;
-        if is_up { self.timing.interval } else { self.timing.interval.max(SLOW) }
+        if is_up { self.timing.interval } else { self.timing.interval.max(SLOW_TX_INTERVAL) }
     }
 
     /// Returns the transmit interval, or `None` while the peer wants no periodic packets (RFC 5880, section 6.8.7).
@@ -173,7 +173,7 @@ impl Session {
     }
 
     /// Applies jitter: shortens an interval by up to 25%, so that systems do not synchronize (RFC 5880, section 6.8.7).
-    fn spread(&mut self, pace: Duration) -> Duration {
+    fn jittered(&mut self, pace: Duration) -> Duration {
         // Xorshift is good enough, because jitter does not need to be unpredictable.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;

@@ -92,7 +92,9 @@ impl Session {
     /// Resolves collisions for a connection that has just received the peer's OPEN, and closes the connections that lose to it.
     /// Returns true if this connection is kept.
     fn wins(&mut self, id: ConnectionId, peer: &Open, now: Moment) -> bool {
-        let Some(&Connection { is_ours, is_anew, .. }) = self.connections.get(&id) else { return false };
+        let Some(&Connection { is_ours, opened_while_established, .. }) = self.connections.get(&id) else {
+            return false;
+        };
         let rivals: Vec<(ConnectionId, State, bool)> = self
             .connections
             .iter()
@@ -103,7 +105,7 @@ impl Session {
             if state == State::Established {
                 // If the peer supports graceful restart, a new connection means that it has restarted (RFC 4724, section 5). A
                 // connection opened before the session was established has simply lost the race.
-                if !is_anew || self.agreed(rival).is_none() {
+                if !opened_while_established || self.agreed(rival).is_none() {
                     return false;
                 }
                 self.outputs.push(SessionOutput::Close(rival));
@@ -152,7 +154,7 @@ impl Session {
 
     /// Returns the error text for a connection that this side closes. It includes both AS numbers if they differ, or the role
     /// that the peer must have.
-    pub(super) fn own_reason(&self, reason: &Notification) -> String {
+    pub(super) fn describe_local_error(&self, reason: &Notification) -> String {
         match (reason.code, reason.subcode, reason.data.as_slice()) {
             (Notification::OPEN, Notification::WRONG_AS, [a, b, c, d]) => {
                 let (asn, expected) = (Asn::from_be_bytes([*a, *b, *c, *d]), self.config.remote_as);
@@ -167,7 +169,7 @@ impl Session {
     }
 
     /// Returns the error text for a connection that the peer closed. It includes the AS number or role that the peer rejects.
-    pub(super) fn reason_of_peer(&self, reason: &Notification) -> String {
+    pub(super) fn describe_peer_error(&self, reason: &Notification) -> String {
         let words = format!("the peer ended the session: {reason}");
         match (reason.code, reason.subcode) {
             (Notification::OPEN, Notification::WRONG_AS) => {
@@ -197,7 +199,7 @@ impl Session {
             role: self.config.role().map(Role::counterpart),
             decoding: self.decoding(id),
             restart: self.agreed(id).cloned(),
-            says_end: peer.capabilities.graceful_restart.is_some(),
+            sends_end_of_rib: peer.capabilities.graceful_restart.is_some(),
             refresh_marks: peer.capabilities.enhanced_refresh,
         })
     }

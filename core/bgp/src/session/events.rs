@@ -67,7 +67,7 @@ pub struct Negotiated {
     pub restart: Option<GracefulRestart>,
     /// True if the peer sends End-of-RIB after announcing all its routes. Many routers do so even if they do not restart
     /// gracefully themselves (RFC 4724, section 3).
-    pub says_end: bool,
+    pub sends_end_of_rib: bool,
     /// True if both sides mark the start and end of a route refresh (enhanced route refresh, RFC 7313).
     pub refresh_marks: bool,
 }
@@ -78,7 +78,7 @@ impl Negotiated {
     pub(crate) fn keeps_routes(&self, family: Family, is_renewed: bool) -> bool {
         let restart = self.restart.as_ref();
         if is_renewed && !restart.is_some_and(|restart| restart.is_restarted) {
-            return self.says_end && self.families.contains(&family);
+            return self.sends_end_of_rib && self.families.contains(&family);
         }
         // Routes of a family that a restarted peer does not list as preserved are removed (RFC 4724, section 4.2).
         restart.is_some_and(|restart| restart.families.contains(&(family, true)))

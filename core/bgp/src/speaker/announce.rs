@@ -35,18 +35,18 @@ impl Speaker {
 
     /// Sends End-of-RIB to a peer, to signal that all routes have been announced.
     pub(super) fn announce_end(&mut self, peer: &mut Peer) {
-        peer.lacks_end = false;
+        peer.is_end_of_rib_pending = false;
         let Some((negotiated, _)) = &peer.up else { return };
         let ends = negotiated.families.iter().flat_map(|family| end_of_rib(*family));
         peer.session.send(ends.collect());
-        self.pass_on(peer);
+        self.forward_session_io(peer);
     }
 
     /// Sends End-of-RIB to the peers that had to wait until this speaker knew all routes.
     pub(super) fn announce_ends(&mut self) {
         for address in self.peers.keys().copied().collect::<Vec<_>>() {
             let Some(mut peer) = self.peers.remove(&address) else { continue };
-            if peer.lacks_end {
+            if peer.is_end_of_rib_pending {
                 self.announce_end(&mut peer);
             }
             self.peers.insert(address, peer);
@@ -72,7 +72,7 @@ impl Speaker {
         }
         let bytes = encode_updates(&withdrawn, &announced, &negotiated.decoding);
         peer.session.send(bytes);
-        self.pass_on(peer);
+        self.forward_session_io(peer);
     }
 
     /// Returns the attributes to announce to a peer for a prefix, or `None` if the prefix is not exported to it. The caller has
@@ -85,7 +85,7 @@ impl Speaker {
             communities.iter().for_each(|community| attributes.add(*community));
             attributes
         } else {
-            self.passed_on(peer, negotiated, prefix)?
+            self.learned_route_for_peer(peer, negotiated, prefix)?
         };
         if negotiated.role.is_some_and(|role| !role.may_get(&attributes)) {
             return None;
@@ -109,7 +109,7 @@ impl Speaker {
         }
         if is_internal {
             // Internal peers may honor only LOCAL_PREF and ignore the GRACEFUL_SHUTDOWN community (RFC 8326, section 4).
-            let preference = if attributes.has_to_yield() { 0 } else { attributes.preference() };
+            let preference = if attributes.needs_shutdown_preference() { 0 } else { attributes.preference() };
             attributes.local_pref = Some(preference);
         } else {
             attributes.prepend(self.config.asn);
@@ -123,7 +123,12 @@ impl Speaker {
     }
 
     /// Returns the best learned route to a prefix, if BGP's rules and the peer's settings allow announcing it to the peer.
-    fn passed_on(&self, peer: &Peer, negotiated: &Negotiated, prefix: &Cidr) -> Option<Attributes> {
+    fn learned_route_for_peer(
+        &self,
+        peer: &Peer,
+        negotiated: &Negotiated,
+        prefix: &Cidr,
+    ) -> Option<Attributes> {
         if peer.config.advertise == Export::Own {
             return None;
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tartan_model::Cidr;
 
 use crate::attribute::Attributes;
-use crate::choice::Rejection;
+use crate::best_path::Rejection;
 use crate::prefix::Nlri;
 use crate::report::PathReport;
 use crate::speaker::next_hop_of;

@@ -12,7 +12,7 @@ impl Speaker {
     /// so the side with the higher address first waits for the other to connect.
     pub fn connect(&mut self, address: IpAddr, now: Moment) {
         let Some(mut peer) = self.peers.remove(&address) else { return };
-        peer.session.connect(now + self.wait_for_call(address));
+        peer.session.connect(now + self.connect_delay(address));
         peer.session.tick(now);
         self.take_session_outputs(address, &mut peer, now);
         self.peers.insert(address, peer);

@@ -14,7 +14,7 @@ pub(super) const REFRESH_TIME: Duration = Duration::from_secs(300);
 impl Speaker {
     pub(super) fn refresh(&mut self, peer: &mut Peer, kind: Refresh, family: Family, now: Moment) {
         match kind {
-            Refresh::Request => self.announce_anew(peer, family),
+            Refresh::Request => self.announce_again(peer, family),
             // Ignore refresh markers until End-of-RIB. Stale paths may date from before the peer's restart, and End-of-RIB
             // removes those (RFC 7313, section 4).
             _ if peer.awaited.contains(&family) => {}
@@ -27,9 +27,10 @@ impl Speaker {
     }
 
     /// Sends all routes of a family to a peer again, including those that it already has.
-    fn announce_anew(&mut self, peer: &mut Peer, family: Family) {
+    fn announce_again(&mut self, peer: &mut Peer, family: Family) {
         // This side also sends refresh markers only after its End-of-RIB.
-        let has_marks = peer.up.as_ref().is_some_and(|(agreed, _)| agreed.refresh_marks) && !peer.lacks_end;
+        let has_marks =
+            peer.up.as_ref().is_some_and(|(agreed, _)| agreed.refresh_marks) && !peer.is_end_of_rib_pending;
         if has_marks {
             peer.session.send(Refresh::Begin.encode(family));
         }
@@ -37,7 +38,7 @@ impl Speaker {
         self.announce_all(peer, family);
         if has_marks {
             peer.session.send(Refresh::End.encode(family));
-            self.pass_on(peer);
+            self.forward_session_io(peer);
         }
     }
 }

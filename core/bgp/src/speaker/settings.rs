@@ -91,7 +91,7 @@ impl Speaker {
             advertised: BTreeMap::new(),
             stale_until: None,
             awaited: config.families.clone(),
-            lacks_end: false,
+            is_end_of_rib_pending: false,
             is_renewed: false,
             discarded: super::Discarded::default(),
         };

@@ -32,8 +32,8 @@ fn address(end: usize) -> IpAddr {
     Ipv4Addr::new(10, 9, 0, u8::try_from(end + 1).unwrap()).into()
 }
 
-fn watch(asks_kernel: bool) -> Watch {
-    Watch { timing: Timing { interval: INTERVAL, multiplier: NonZeroU8::new(3).unwrap() }, asks_kernel }
+fn watch(probes_kernel: bool) -> Watch {
+    Watch { timing: Timing { interval: INTERVAL, multiplier: NonZeroU8::new(3).unwrap() }, probes_kernel }
 }
 
 fn failed(at: usize, failure: Failure) -> (usize, MonitorOutput) {
@@ -41,10 +41,10 @@ fn failed(at: usize, failure: Failure) -> (usize, MonitorOutput) {
 }
 
 impl Link {
-    fn new(asks_kernel: bool) -> Link {
+    fn new(probes_kernel: bool) -> Link {
         let end = |end: usize| {
             let mut monitor = Monitor::new(end as u64);
-            let peers = BTreeMap::from([(address(1 - end), Some(watch(asks_kernel)))]);
+            let peers = BTreeMap::from([(address(1 - end), Some(watch(probes_kernel)))]);
             monitor.set_peers(&peers, Duration::ZERO);
             monitor
         };
@@ -60,8 +60,8 @@ impl Link {
     }
 
     /// Returns a link on which both ends are up, with the list of events cleared.
-    fn up(asks_kernel: bool) -> Link {
-        let mut link = Link::new(asks_kernel);
+    fn up(probes_kernel: bool) -> Link {
+        let mut link = Link::new(probes_kernel);
         link.run(SECOND);
         assert_eq!(link.states(), [State::Up; 2]);
         let ups = [0, 1].map(|end| (end, MonitorOutput::Up(address(1 - end))));
@@ -107,10 +107,10 @@ impl Link {
                     self.ends[other].receive(address(end), &datagram, self.now);
                 }
             }
-            MonitorOutput::AskKernel(_) if self.answers[other] => {
+            MonitorOutput::ProbeKernel(_) if self.answers[other] => {
                 self.ends[end].kernel_answered(address(other), false, self.now);
             }
-            MonitorOutput::AskKernel(_) => {}
+            MonitorOutput::ProbeKernel(_) => {}
             event => self.events.push((end, event)),
         }
     }
@@ -156,7 +156,7 @@ fn a_lost_packet_is_no_failure() {
 }
 
 #[test]
-fn silence_is_noticed_by_both_sides_and_so_is_its_end() {
+fn both_sides_detect_a_link_failure_and_its_recovery() {
     let mut link = Link::up(false);
     link.carries = [false; 2];
     link.run(DETECTION_TIME);
@@ -170,7 +170,7 @@ fn silence_is_noticed_by_both_sides_and_so_is_its_end() {
 
 /// The end that still receives packets is notified by the other end, and stays down until its own packets arrive again.
 #[test]
-fn a_link_that_carries_one_way_is_down_for_both() {
+fn a_unidirectional_link_is_down_for_both_ends() {
     let mut link = Link::up(false);
     link.carries = [true, false];
     link.run(DETECTION_TIME);
@@ -230,7 +230,7 @@ fn a_node_that_is_cut_off_has_failed_within_a_second() {
 }
 
 #[test]
-fn only_sessions_with_other_timing_begin_again() {
+fn only_sessions_with_changed_timing_restart() {
     let mut link = Link::up(false);
     let faster = Watch { timing: Timing { interval: INTERVAL / 2, ..watch(false).timing }, ..watch(false) };
     for (watch, state) in [(watch(false), State::Up), (faster, State::Down)] {
@@ -243,7 +243,7 @@ fn only_sessions_with_other_timing_begin_again() {
 
 /// Some routers cannot distinguish a deliberate end of the BFD session from a failure.
 #[test]
-fn a_router_that_is_not_watched_any_more_notices_nothing_until_it_is_no_peer() {
+fn the_session_with_an_unmonitored_router_lasts_until_the_peer_is_removed() {
     let mut link = Link::up(false);
     let watched = |link: &Link| link.ends[0].states().count();
     link.ends[0].set_peers(&BTreeMap::from([(address(1), None)]), link.now);
@@ -276,7 +276,7 @@ fn a_session_with_a_node_ends_with_its_watch() {
 proptest! {
     /// Any input causes at most one reply, and never a deadline in the past, which would make the caller spin.
     #[test]
-    fn any_datagrams_may_come(
+    fn the_monitor_survives_any_datagrams(
         datagrams in prop::collection::vec((any::<[u8; 24]>(), any::<bool>(), 0_u32..3, 0_u64..2000), 0..60),
     ) {
         let mut monitor = Monitor::new(0);

@@ -8,7 +8,7 @@
 )]
 
 mod firewall;
-mod laws;
+mod properties;
 mod rows;
 mod segment;
 mod steps;

@@ -14,7 +14,7 @@ use tartan_decide::{
 };
 use tartan_ipam::MAX_RELEASED;
 use tartan_model::{
-    Attachment, AttachmentKey, Bandwidth, Family, HostPort, Mac, Mtu, NetnsPlace, NodeId, Path, Port,
+    Attachment, AttachmentKey, Bandwidth, Family, HostPort, Mac, Mtu, NetnsLocation, NodeId, Path, Port,
     Protocol, RateLimit, Severity, SleeveEnd, Uplink,
 };
 use tartan_objects::core_v1::{NamedPort, PodObject};
@@ -65,7 +65,7 @@ fn attach(key: &AttachmentKey, network: &str, default_routes: &[Family]) -> Atta
         list: Some("tartan".parse().unwrap()),
         ips: Vec::new(),
         default_routes: default_routes.iter().copied().collect(),
-        netns: NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 7 },
+        netns: NetnsLocation { path: "/run/netns/x".into(), device: 4, inode: 7 },
         labels: BTreeMap::new(),
         link: "tt0123456789ab".parse().unwrap(),
         mac: Mac::local([1, 2, 3, 4, 5, 6]),

@@ -14,7 +14,7 @@ use tartan_decide::{
     query, rows_inside_pod,
 };
 use tartan_model::{
-    Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsPlace,
+    Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsLocation,
     NodeId, Port, Protocol, ProtocolNumber, Runtime, Uplink,
 };
 use tartan_objects::endpoint::PublishedEndpoint;
@@ -71,8 +71,8 @@ fn attach(key: &AttachmentKey, runtime: Runtime, ips: &[&str]) -> Attach {
         ips: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
         default_routes: BTreeSet::new(),
         netns: match runtime {
-            Runtime::Docker => NetnsPlace::unmade("/run/docker/netns/x".into()),
-            Runtime::Podman => NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 7 },
+            Runtime::Docker => NetnsLocation::unmade("/run/docker/netns/x".into()),
+            Runtime::Podman => NetnsLocation { path: "/run/netns/x".into(), device: 4, inode: 7 },
         },
         labels: BTreeMap::new(),
         link: "tt0123456789ab".parse().unwrap(),
@@ -449,7 +449,7 @@ fn container_routes_coexist_with_docker_routes() {
         let key = key("sandbox", interface);
         let wanted = Attach { network: network.parse().unwrap(), ..attach(&key, Runtime::Docker, &[ip]) };
         world.apply(Update::Attach(wanted)).unwrap();
-        let place = NetnsPlace { path: "/run/docker/netns/x".into(), device: 4, inode: 7 };
+        let place = NetnsLocation { path: "/run/docker/netns/x".into(), device: 4, inode: 7 };
         assert!(world.workloads.endpoint(&key).unwrap().endpoint.is_outside());
         world.apply(Update::MovedIntoContainer(key.clone(), place, "eth5".parse().unwrap())).unwrap();
         assert!(!world.workloads.endpoint(&key).unwrap().endpoint.is_outside());

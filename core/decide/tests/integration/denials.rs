@@ -9,7 +9,7 @@ use tartan_api::verb::DeniedRow;
 use tartan_dataplane::Denial;
 use tartan_dataplane::policy::Direction;
 use tartan_decide::{Attach, Denials, MAX_DENIALS, MAX_DENIALS_PER_SOURCE, Update, World, query};
-use tartan_model::{AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, Uplink};
+use tartan_model::{AttachmentKey, Bandwidth, Mac, NetnsLocation, NodeId, Uplink};
 use tartan_objects::object::{Object, parse};
 
 const WEB: &str = "10.244.1.10";
@@ -49,7 +49,7 @@ fn world() -> World {
             list: None,
             ips: vec![address.parse().unwrap()],
             default_routes: BTreeSet::new(),
-            netns: NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 7 },
+            netns: NetnsLocation { path: "/run/netns/x".into(), device: 4, inode: 7 },
             labels: BTreeMap::new(),
             link: link.parse().unwrap(),
             mac: Mac::local([1, 2, 3, 4, 5, 6]),

@@ -13,7 +13,7 @@ use tartan_decide::{
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Cipher, Container, Encryption, Family, HostPort, InterfaceAddress, Mac,
-    Mtu, NetnsPlace, NetworkName, NoUplink, Node, NodeId, Path, PathFault, Port, Protocol, PublicKey,
+    Mtu, NetnsLocation, NetworkName, NoUplink, Node, NodeId, Path, PathFault, Port, Protocol, PublicKey,
     RateLimit, Runtime, SleeveEnd, Uplink,
 };
 use tartan_objects::calico::AddressAnnotations;
@@ -172,8 +172,8 @@ pub(crate) fn attach(n: u8, network: usize, link: u32) -> Update {
         },
         default_routes: if link % 8 < 2 { BTreeSet::from([Family::Ipv4]) } else { BTreeSet::new() },
         netns: match container(link).map(|container| container.runtime) {
-            Some(Runtime::Docker) => NetnsPlace::unmade("/run/netns/x".into()),
-            _ => NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 1 + u64::from(n) },
+            Some(Runtime::Docker) => NetnsLocation::unmade("/run/netns/x".into()),
+            _ => NetnsLocation { path: "/run/netns/x".into(), device: 4, inode: 1 + u64::from(n) },
         },
         labels: link.is_multiple_of(2).then(|| (PROXY_LABEL.into(), "envoy".into())).into_iter().collect(),
         link: format!("tt{link:012x}").parse().unwrap(),
@@ -208,7 +208,7 @@ fn container(link: u32) -> Option<Container> {
 fn container_updates() -> impl Strategy<Value = Update> {
     (0u8..6, 0u8..3).prop_map(|(n, kind)| {
         if kind == 0 {
-            let place = NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 99 };
+            let place = NetnsLocation { path: "/run/netns/x".into(), device: 4, inode: 99 };
             return Update::MovedIntoContainer(key(n), place, "eth1".parse().unwrap());
         }
         let description = Description {

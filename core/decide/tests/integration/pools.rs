@@ -10,7 +10,7 @@ use tartan_decide::{
     query,
 };
 use tartan_model::{
-    AttachmentKey, Bandwidth, Cidr, Mac, NetnsPlace, NetworkName, Node, NodeId, Path, Uplink,
+    AttachmentKey, Bandwidth, Cidr, Mac, NetnsLocation, NetworkName, Node, NodeId, Path, Uplink,
 };
 use tartan_objects::object::{Object, ObjectKey, parse};
 
@@ -148,7 +148,7 @@ fn add_with_ips(world: &mut World, pod: &str, ips: &[&str]) -> Result<String, Re
         list: None,
         ips: request.ips,
         default_routes: BTreeSet::new(),
-        netns: NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 7 },
+        netns: NetnsLocation { path: "/run/netns/x".into(), device: 4, inode: 7 },
         labels: BTreeMap::new(),
         link: "tt0123456789ab".parse().unwrap(),
         mac: Mac::local([1, 2, 3, 4, 5, 6]),

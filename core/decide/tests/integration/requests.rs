@@ -12,7 +12,7 @@ use tartan_decide::{
     RefusedRequest, Scope, Update, World, query,
 };
 use tartan_model::{
-    AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, PodName, ProtocolNumber, Severity, Uplink,
+    AttachmentKey, Bandwidth, Mac, NetnsLocation, NodeId, PodName, ProtocolNumber, Severity, Uplink,
 };
 use tartan_objects::core_v1::PodObject;
 use tartan_objects::http::HttpRequest;
@@ -81,7 +81,7 @@ fn pod(namespace: &str, name: &str, address: &str, labels: &[(&str, &str)]) -> [
         list: None,
         ips: vec![address.into()],
         default_routes: BTreeSet::new(),
-        netns: NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 7 },
+        netns: NetnsLocation { path: "/run/netns/x".into(), device: 4, inode: 7 },
         labels: BTreeMap::new(),
         link: format!("tt{:012x}", u32::from(address)).parse().unwrap(),
         mac: Mac::local([1, 2, 3, 4, 5, 6]),

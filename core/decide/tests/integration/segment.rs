@@ -11,7 +11,7 @@ use tartan_decide::{
     World, query,
 };
 use tartan_model::{
-    AttachmentKey, Bandwidth, Cidr, Mac, NetnsPlace, Node, NodeId, Path, PathFault, PublicKey, SleeveEnd,
+    AttachmentKey, Bandwidth, Cidr, Mac, NetnsLocation, Node, NodeId, Path, PathFault, PublicKey, SleeveEnd,
     Uplink,
 };
 use tartan_objects::endpoint::PublishedEndpoint;
@@ -113,7 +113,7 @@ fn attach(world: &mut World, pod: &str, ips: &[&str]) -> Result<(), Refused> {
         list: None,
         ips: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
         default_routes: BTreeSet::new(),
-        netns: NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 7 },
+        netns: NetnsLocation { path: "/run/netns/x".into(), device: 4, inode: 7 },
         labels: BTreeMap::new(),
         link: "tt000000000001".parse().unwrap(),
         mac: WEB,

@@ -12,13 +12,13 @@ use crate::life::{Peer, Run};
 use crate::{Answer, Moment, Output, Refusal};
 
 /// Number of members that must acknowledge that this node leaves. In a smaller mesh, all members must.
-const ENOUGH: usize = 2;
+const REQUIRED_ACKS: usize = 2;
 /// How long a leaving node waits for acknowledgments.
-const PATIENCE: Moment = Moment::from_secs(10);
+const LEAVE_TIMEOUT: Moment = Moment::from_secs(10);
 
 /// The progress of this node's departure from the mesh.
 #[derive(Debug)]
-pub(super) struct Farewell {
+pub(super) struct LeaveProgress {
     ticket: u64,
     witnesses: BTreeSet<Peer>,
     tries: u32,
@@ -27,7 +27,7 @@ pub(super) struct Farewell {
     is_over: bool,
 }
 
-impl Farewell {
+impl LeaveProgress {
     pub(super) fn deadline(&self) -> Option<Moment> {
         (!self.is_over).then_some(self.due.min(self.until))
     }
@@ -36,9 +36,9 @@ impl Farewell {
 impl Ring {
     /// Starts to leave the mesh.
     pub(crate) fn begin_to_leave(&mut self, ticket: u64, env: &mut Env) {
-        let (due, until) = (env.now.moment, env.now.moment + PATIENCE);
+        let (due, until) = (env.now.moment, env.now.moment + LEAVE_TIMEOUT);
         let witnesses = BTreeSet::new();
-        self.farewell = Some(Farewell { ticket, witnesses, tries: 0, due, until, is_over: false });
+        self.farewell = Some(LeaveProgress { ticket, witnesses, tries: 0, due, until, is_over: false });
     }
 
     /// Returns true if this node has left the mesh.
@@ -53,7 +53,7 @@ impl Ring {
         let others = self.table.lives().keys().filter(|peer| **peer != self.me);
         let missing: Vec<Peer> = others.filter(|peer| !farewell.witnesses.contains(*peer)).copied().collect();
         let ticket = farewell.ticket;
-        if missing.is_empty() || farewell.witnesses.len() >= ENOUGH {
+        if missing.is_empty() || farewell.witnesses.len() >= REQUIRED_ACKS {
             farewell.is_over = true;
             env.report(Output::Answered { ticket, answer: Ok(Answer::Done) });
         } else if farewell.until <= now {
@@ -63,7 +63,7 @@ impl Ring {
             let answer = Err(Refusal::NoAnswer(message.into()));
             env.report(Output::Answered { ticket, answer });
         } else if farewell.due <= now {
-            for peer in env.random.choose(ENOUGH * 2, missing) {
+            for peer in env.random.choose(REQUIRED_ACKS * 2, missing) {
                 env.ask(peer, RingMessage::Leave { run: self.rights.run }, farewell.tries);
             }
             farewell.due = now + pause(farewell.tries);

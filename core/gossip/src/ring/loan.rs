@@ -7,27 +7,27 @@ use std::mem;
 use tartan_model::NetworkName;
 
 use super::message::{Place, RingMessage};
-use super::rights::{Borrowed, Lent};
+use super::ownership::{Borrowed, Lent};
 use super::state::Ring;
 use crate::env::{Env, Sender, Writes, pause};
 use crate::{Answer, Moment, Output, Refusal};
 
 /// How long a borrower waits for the owner of an address to answer.
-const PATIENCE: Moment = Moment::from_secs(5);
+const BORROW_TIMEOUT: Moment = Moment::from_secs(5);
 /// Maximum number of loan requests from other nodes that can wait for the agent's decision.
 const MAX_REQUESTS: usize = 1024;
 /// Interval at which an owner checks that its lent addresses are still in use, because a borrower may have lost its state.
-const CHECK: Moment = Moment::from_secs(3600);
+const LOAN_CHECK_INTERVAL: Moment = Moment::from_secs(3600);
 /// Interval at which a borrower repeats that it returns an address, until the owner acknowledges.
-const REMINDER: Moment = Moment::from_secs(10);
+const RETURN_RETRY_INTERVAL: Moment = Moment::from_secs(10);
 /// How long a borrowed address may stay unused while its pod is starting.
-const VACANCY: Moment = Moment::from_secs(30);
+const UNUSED_LOAN_TIMEOUT: Moment = Moment::from_secs(30);
 
 /// Pending loan requests and the timers for loans.
 #[derive(Debug, Default)]
 pub(super) struct Loans {
     /// This node's requests to borrow an address, by request id.
-    wishes: BTreeMap<u64, Wish>,
+    borrow_requests: BTreeMap<u64, BorrowRequest>,
     /// Other nodes' requests that wait for the agent's decision, by request id.
     requests: BTreeMap<u64, Request>,
     /// When to next repeat unacknowledged returns to owners (`reminder`), and when to next check loans with borrowers
@@ -43,7 +43,7 @@ pub(super) struct Loans {
 
 /// This node's request to borrow an address.
 #[derive(Debug)]
-struct Wish {
+struct BorrowRequest {
     ticket: u64,
     network: NetworkName,
     place: Place,
@@ -68,8 +68,8 @@ impl Loans {
     }
 
     pub(super) fn deadline(&self) -> Option<Moment> {
-        let wishes = self.wishes.values().map(|wish| wish.due.min(wish.until));
-        wishes.chain(self.reminder).chain(self.check).chain(self.look).min()
+        let borrow_requests = self.borrow_requests.values().map(|wish| wish.due.min(wish.until));
+        borrow_requests.chain(self.reminder).chain(self.check).chain(self.look).min()
     }
 }
 
@@ -86,8 +86,8 @@ impl Ring {
     /// Requests to borrow another node's address for a pod that moves to this node.
     pub(crate) fn borrow(&mut self, ticket: u64, network: NetworkName, place: Place, env: &mut Env) {
         let now = env.now.moment;
-        let wish = Wish { ticket, network, place, tries: 0, due: now, until: now + PATIENCE };
-        self.loans.wishes.insert(env.random.number(), wish);
+        let wish = BorrowRequest { ticket, network, place, tries: 0, due: now, until: now + BORROW_TIMEOUT };
+        self.loans.borrow_requests.insert(env.random.number(), wish);
     }
 
     /// Starts to return a borrowed address after its pod is gone.
@@ -132,7 +132,7 @@ impl Ring {
         if self.loans.reminder.is_none_or(|due| due <= now) {
             self.remind_owners(env);
             let has_more = self.rights.borrowed.values().any(is_free);
-            self.loans.reminder = has_more.then_some(now + REMINDER);
+            self.loans.reminder = has_more.then_some(now + RETURN_RETRY_INTERVAL);
         }
         if self.loans.check.is_some_and(|due| due <= now) {
             for (place, lent) in &self.rights.lent {
@@ -142,7 +142,7 @@ impl Ring {
             self.loans.check = None;
         }
         if self.loans.check.is_none() && !self.rights.lent.is_empty() {
-            self.loans.check = Some(now + CHECK);
+            self.loans.check = Some(now + LOAN_CHECK_INTERVAL);
         }
     }
 
@@ -164,12 +164,12 @@ impl Ring {
         for place in before.intersection(&self.loans.vacant).copied().collect::<Vec<_>>() {
             self.give_back(place, env);
         }
-        self.loans.look = (!kept.is_empty()).then_some(now + VACANCY);
+        self.loans.look = (!kept.is_empty()).then_some(now + UNUSED_LOAN_TIMEOUT);
     }
 
     fn ask_owners(&mut self, env: &mut Env) {
         let now = env.now.moment;
-        for (question, wish) in self.loans.wishes.extract_if(.., |_, wish| wish.until <= now) {
+        for (question, wish) in self.loans.borrow_requests.extract_if(.., |_, wish| wish.until <= now) {
             let message = format!("the owner of {} does not answer", wish.place.address);
             let answer = Err(Refusal::NoAnswer(message));
             env.report(Output::Answered { ticket: wish.ticket, answer });
@@ -179,7 +179,7 @@ impl Ring {
             self.loans.reminder = Some(now);
             env.write(Writes::Now);
         }
-        for (question, wish) in self.loans.wishes.iter_mut().filter(|(_, wish)| wish.due <= now) {
+        for (question, wish) in self.loans.borrow_requests.iter_mut().filter(|(_, wish)| wish.due <= now) {
             let owner = self.table.entry(wish.place.number).owner;
             let (question, network, place) = (*question, wish.network.clone(), wish.place);
             env.ask(owner, RingMessage::Borrow { question, network, place }, wish.tries);
@@ -232,7 +232,9 @@ impl Ring {
     }
 
     pub(super) fn hear_lent(&mut self, question: u64, is_granted: bool, env: &mut Env) {
-        let Some(Wish { ticket, place, .. }) = self.loans.wishes.remove(&question) else { return };
+        let Some(BorrowRequest { ticket, place, .. }) = self.loans.borrow_requests.remove(&question) else {
+            return;
+        };
         let answer = if is_granted {
             self.rights.borrowed.insert(place, Borrowed { question, is_returned: false });
             self.loans.vacant.remove(&place);

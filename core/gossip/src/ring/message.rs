@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tartan_model::NetworkName;
 
 use super::table::{Extent, Facts, Recount};
-use crate::life::{LATEST, Life, Run};
+use crate::life::{COUNTER_LIMIT, Life, Run};
 
 /// An address and the number of the block that contains it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -60,9 +60,9 @@ pub(crate) enum RingMessage {
 }
 
 impl RingMessage {
-    /// Returns true if the message's counters and timestamps are below [`LATEST`], so that they can still be incremented.
+    /// Returns true if the message's counters and timestamps are below [`COUNTER_LIMIT`], so that they can still be incremented.
     pub(crate) fn is_sound(&self) -> bool {
-        let is_sound = |recount: &Recount| recount.round < LATEST;
+        let is_sound = |recount: &Recount| recount.round < COUNTER_LIMIT;
         match self {
             RingMessage::Registered { promised, .. }
             | RingMessage::Ask { promised, .. }
@@ -71,7 +71,7 @@ impl RingMessage {
             RingMessage::Gift { map, .. } | RingMessage::Counted { map, .. } => {
                 map.iter().all(|extent| is_sound(&extent.entry.recount))
             }
-            RingMessage::Leave { run } => run.ms < LATEST,
+            RingMessage::Leave { run } => run.ms < COUNTER_LIMIT,
             _ => true,
         }
     }

@@ -15,16 +15,16 @@
 //! The state that a message depends on is written to disk before the message is sent: see [`crate::env::Writes`].
 
 mod claim;
-mod gift;
 mod leave;
 mod loan;
 pub(crate) mod message;
 mod numbers;
+pub(crate) mod ownership;
 mod recount;
 mod register;
-pub(crate) mod rights;
 mod state;
 pub(crate) mod table;
+mod transfer;
 
 pub(crate) use claim::Claim;
 pub(crate) use state::Ring;

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_has_what_was_put_into_it() {
+    fn set_operations_and_range_conversion_are_correct() {
         let mut numbers = set([0, 63, 64, 4095, NUMBERS]);
         assert_eq!(numbers.iter().collect::<Vec<_>>(), [0, 63, 64, 4095]);
         numbers.remove(63);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use super::message::{Place, RingMessage};
 use super::numbers::Numbers;
-use super::rights::Lent;
+use super::ownership::Lent;
 use super::state::Ring;
 use super::table::{Entry, Facts, Recount, extents};
 use crate::env::{Env, Sender, Writes, pause};
@@ -19,9 +19,9 @@ use crate::{Moment, NUMBERS};
 
 /// Maximum random delay before a recount starts, so that nodes that need one at the same time do not keep superseding each
 /// other's recounts.
-const SPAN: Moment = Moment::from_secs(5);
+const START_JITTER: Moment = Moment::from_secs(5);
 /// How long a node waits after answering another node's recount before it may start its own.
-const COURTESY: Moment = Moment::from_secs(30);
+const HOLDOFF_AFTER_ANSWER: Moment = Moment::from_secs(30);
 
 /// This node's running recount, and the schedule of its next one.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ struct Count {
     recount: Recount,
     /// The number of node removals when the recount started. After another removal the recount restarts, because the removed
     /// node's answer may be missing.
-    farewells: u64,
+    removal_count: u64,
     /// The nodes that have answered, each with the run (incarnation) in which it answered.
     answered: BTreeMap<Peer, Run>,
     /// Borrowed addresses that other nodes' pods use, with the borrower. They may lie in blocks whose owner is not known yet.
@@ -54,7 +54,7 @@ struct Count {
 impl Recounts {
     /// Schedules a recount after a short random delay.
     pub(super) fn plan(&mut self, env: &mut Env) {
-        let soon = env.now.moment + env.random.time(SPAN);
+        let soon = env.now.moment + env.random.time(START_JITTER);
         self.planned.get_or_insert(soon.max(self.rest));
     }
 
@@ -82,7 +82,8 @@ impl Ring {
             self.recounts.planned = None;
             return;
         }
-        if self.recounts.count.as_ref().is_some_and(|count| count.farewells != self.table.farewells()) {
+        if self.recounts.count.as_ref().is_some_and(|count| count.removal_count != self.table.removal_count())
+        {
             self.recounts.abandon();
             self.recounts.plan(env);
         }
@@ -121,7 +122,7 @@ impl Ring {
         self.recounts.count = Some(Count {
             question: env.random.number(),
             recount,
-            farewells: self.table.farewells(),
+            removal_count: self.table.removal_count(),
             answered: BTreeMap::from([(self.me, self.rights.run)]),
             guests: BTreeMap::new(),
             tries: 0,
@@ -135,7 +136,7 @@ impl Ring {
     /// Finishes the recount once every member has answered. This node then takes all unclaimed block numbers.
     fn end_count(&mut self, env: &mut Env) {
         let has_all = |count: &mut Count| {
-            count.farewells == self.table.farewells()
+            count.removal_count == self.table.removal_count()
                 && count.recount == self.rights.promised
                 && self.table.lives().iter().all(|(peer, life)| count.has(peer, life))
         };
@@ -185,7 +186,7 @@ impl Ring {
         }
         if promised < recount {
             self.recounts.abandon();
-            self.recounts.rest_until(env.now.moment + COURTESY);
+            self.recounts.rest_until(env.now.moment + HOLDOFF_AFTER_ANSWER);
         }
         self.stamp(recount, env);
         env.write(Writes::Durable);

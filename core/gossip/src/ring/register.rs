@@ -16,8 +16,8 @@ use crate::rumor::Spread;
 use crate::wire::Message;
 
 /// Number of members that must confirm a registration, and number of members that are asked in each retry.
-const ENOUGH: usize = 2;
-const ASKED: usize = 4;
+const REQUIRED_CONFIRMATIONS: usize = 2;
+const RETRY_FANOUT: usize = 4;
 
 /// The progress of this node's registration.
 #[derive(Debug, Default)]
@@ -72,7 +72,7 @@ impl Ring {
         let message = RingMessage::Register { life: self.life(), is_new, runs };
         let Registration { witnesses, tries, due, .. } = &mut self.registration;
         let others = self.table.lives().keys().filter(|peer| **peer != self.me && !witnesses.contains(*peer));
-        let most = if *tries == 0 { ENOUGH } else { ASKED };
+        let most = if *tries == 0 { REQUIRED_CONFIRMATIONS } else { RETRY_FANOUT };
         for peer in env.random.choose(most, others.copied()) {
             env.ask(peer, message.clone(), *tries);
         }
@@ -94,7 +94,7 @@ impl Ring {
         let is_known_to = |peer: &Peer| *peer == self.me || witnesses.contains(peer);
         let is_witness = |life: &&Life| life.run.is_member && witnesses.contains(&life.peer());
         let is_enough = self.table.lives().keys().all(is_known_to)
-            || self.table.lives().values().filter(is_witness).count() >= ENOUGH;
+            || self.table.lives().values().filter(is_witness).count() >= REQUIRED_CONFIRMATIONS;
         let was_member = self.rights.since.is_some();
         if !is_enough || !(was_member || self.registration.has_witnesses()) {
             return;
@@ -107,7 +107,7 @@ impl Ring {
     }
 
     /// Returns the refusal to send if another machine tries to register with this node's name.
-    pub(crate) fn refuse_namesake(&self, life: &Life) -> Option<RingMessage> {
+    pub(crate) fn refuse_duplicate_name(&self, life: &Life) -> Option<RingMessage> {
         let own = self.life();
         let is_this = life.node == own.node && life.is_at(&own);
         let holder = own.addresses.first().copied();

@@ -8,15 +8,15 @@ use std::net::SocketAddr;
 use tartan_model::NodeId;
 
 use super::claim::Claim;
-use super::gift::Demand;
-use super::leave::Farewell;
+use super::leave::LeaveProgress;
 use super::loan::Loans;
 use super::message::{Place, RingMessage};
 use super::numbers::Numbers;
+use super::ownership::Rights;
 use super::recount::Recounts;
 use super::register::Registration;
-use super::rights::Rights;
 use super::table::{Entry, Facts, Recount, Table};
+use super::transfer::Demand;
 use crate::env::{Env, Sender, Writes};
 use crate::life::{Life, MAX_ADDRESSES, Peer, Run};
 use crate::rumor::Spread;
@@ -25,12 +25,12 @@ use crate::{Moment, NUMBERS, Output, Own};
 
 /// How long a node waits after a reboot for a first answer before it uses its home block number. This is long enough to learn
 /// that the node was removed from the mesh.
-const CAUTION: Moment = Moment::from_secs(3);
+const HOME_NUMBER_DELAY: Moment = Moment::from_secs(3);
 /// How long a node waits after a reboot before it may start a recount. By then, members that are missing from an outdated disk
 /// have contacted the node.
-const ACQUAINTANCE: Moment = Moment::from_secs(10);
+const RECOUNT_DELAY_AFTER_BOOT: Moment = Moment::from_secs(10);
 /// How long the agent has to report which addresses its pods use in other nodes' blocks.
-const STOCKTAKING: Moment = Moment::from_secs(2);
+const GUEST_REPORT_TIMEOUT: Moment = Moment::from_secs(2);
 
 /// One node's state for block ownership and membership.
 pub(crate) struct Ring {
@@ -53,7 +53,7 @@ pub(crate) struct Ring {
     pub(super) demand: Demand,
     pub(super) recounts: Recounts,
     pub(super) loans: Loans,
-    pub(super) farewell: Option<Farewell>,
+    pub(super) farewell: Option<LeaveProgress>,
     /// True if this node has lost block numbers that it may have been using.
     has_lost_rights: bool,
 }
@@ -111,7 +111,7 @@ impl Ring {
     pub(crate) fn resume(own: Own, table: Table, rights: Rights, is_same_boot: bool, env: &mut Env) -> Ring {
         let now = env.now.moment;
         let mut ring = Ring::new(own, table, rights, now);
-        ring.knows_guests_from = if ring.rights.knows_all { now + STOCKTAKING } else { Moment::MAX };
+        ring.knows_guests_from = if ring.rights.knows_all { now + GUEST_REPORT_TIMEOUT } else { Moment::MAX };
         // The node may have been renamed. If so, remove its old name; a recount recovers the block numbers held under that
         // name.
         let former = ring.table.life_of(&ring.own.node).filter(|life| life.peer() != ring.me);
@@ -124,13 +124,13 @@ impl Ring {
             ring.rights.keep_home();
             ring.loans.check_own();
             ring.has_lost_rights = true;
-            ring.recounts.rest_until(now + ACQUAINTANCE);
+            ring.recounts.rest_until(now + RECOUNT_DELAY_AFTER_BOOT);
             if ring.table.lives().keys().any(|peer| *peer != ring.me) {
-                ring.uses_from = Some(now + CAUTION);
+                ring.uses_from = Some(now + HOME_NUMBER_DELAY);
             }
             ring.begin_run(env);
         }
-        ring.obey(env);
+        ring.react_to_own_status(env);
         ring
     }
 
@@ -140,7 +140,7 @@ impl Ring {
 
     /// Returns true if this node is a member, or at least one node has registered it. Until then it does not gossip, because
     /// another machine may have its name.
-    pub(crate) fn is_on_record(&self) -> bool {
+    pub(crate) fn is_registered(&self) -> bool {
         self.is_member() || self.registration.has_witnesses()
     }
 
@@ -200,9 +200,9 @@ impl Ring {
 
     /// Marks this node as fully synchronized. The agent now knows all networks, and soon reports which addresses its pods use
     /// in other nodes' blocks.
-    pub(crate) fn take_stock(&mut self, env: &mut Env) {
+    pub(crate) fn mark_synchronized(&mut self, env: &mut Env) {
         self.rights.knows_all = true;
-        self.knows_guests_from = self.knows_guests_from.min(env.now.moment + STOCKTAKING);
+        self.knows_guests_from = self.knows_guests_from.min(env.now.moment + GUEST_REPORT_TIMEOUT);
         env.write(Writes::Now);
     }
 
@@ -257,12 +257,12 @@ impl Ring {
     /// Merges membership and block ownership received from another node.
     pub(crate) fn merge(&mut self, facts: Facts, spread: Spread, env: &mut Env) {
         self.table.merge(facts, spread, env);
-        self.obey(env);
+        self.react_to_own_status(env);
     }
 
     /// Reacts to gossip about this node itself: gives up all block numbers if the node was removed, and starts a new run if the
     /// current one is obsolete.
-    fn obey(&mut self, env: &mut Env) {
+    fn react_to_own_status(&mut self, env: &mut Env) {
         if self.farewell.is_some() {
             return;
         }
@@ -283,7 +283,7 @@ impl Ring {
         if is_forgotten && (run.is_member || !self.rights.mine.is_empty()) {
             self.rights.lose_all();
             self.has_lost_rights = true;
-            self.knows_guests_from = env.now.moment + STOCKTAKING;
+            self.knows_guests_from = env.now.moment + GUEST_REPORT_TIMEOUT;
             self.begin_run(env);
         } else if is_over {
             self.begin_run(env);

@@ -1,7 +1,7 @@
 //! The gossiped part of the ring: the current nodes, the removed nodes, and the owner of each block number.
 //!
 //! All values are totally ordered, and a merge keeps the greater one. So the order of messages does not matter, and no value
-//! ever reverts. The table does not grant ownership: see [`super::rights::Rights`].
+//! ever reverts. The table does not grant ownership: see [`super::ownership::Rights`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -12,7 +12,7 @@ use tartan_model::NodeId;
 
 use crate::env::Env;
 use crate::hash::{Hashes, mix};
-use crate::life::{LATEST, Life, Peer, Run};
+use crate::life::{COUNTER_LIMIT, Life, Peer, Run};
 use crate::rumor::Spread;
 use crate::saved::{Entries, encode};
 use crate::{Moment, NUMBERS};
@@ -22,9 +22,9 @@ const MAX_NODES: usize = NUMBERS as usize;
 /// Maximum number of removed node names. They are kept forever, because a removed node may come back.
 const MAX_FORGOTTEN: usize = 1 << 16;
 /// Number of block numbers in each of the 256 hash buckets.
-const SHARING: u16 = NUMBERS / 256;
+const NUMBERS_PER_BUCKET: u16 = NUMBERS / 256;
 /// How long a node's records are kept after the node was removed. A node that is still running rejoins within this time.
-const FAREWELL: Moment = Moment::from_secs(30);
+const REMOVAL_GRACE_PERIOD: Moment = Moment::from_secs(30);
 
 /// The id of a recount. It is greater than every id that the initiating node knew.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -91,7 +91,7 @@ pub(crate) struct Table {
     /// For each node that was ever removed, its latest removed run (incarnation).
     gone: BTreeMap<Peer, Run>,
     /// Counts node removals.
-    farewells: u64,
+    removal_count: u64,
     /// Counts events that may have freed block numbers.
     openings: u64,
     /// The owner of each block, indexed by block number.
@@ -111,7 +111,7 @@ impl Default for Table {
         Table {
             lives: BTreeMap::new(),
             gone: BTreeMap::new(),
-            farewells: 0,
+            removal_count: 0,
             openings: 0,
             map: vec![Entry::default(); usize::from(NUMBERS)],
             hashes: Hashes::default(),
@@ -138,8 +138,8 @@ impl Table {
     }
 
     /// Returns a counter that increases when a node is removed.
-    pub(crate) fn farewells(&self) -> u64 {
-        self.farewells
+    pub(crate) fn removal_count(&self) -> u64 {
+        self.removal_count
     }
 
     /// Returns a counter that increases when block numbers may have become free: a node uses fewer, a node is removed, or a
@@ -155,7 +155,7 @@ impl Table {
     /// Returns the combined hash of all node runs except those of `peer`, which knows its own.
     pub(crate) fn runs_without(&self, peer: Peer) -> u64 {
         let life = self.lives.get(&peer).map_or(0, |life| life.run.hash(peer));
-        self.runs ^ life ^ self.gone.get(&peer).map_or(0, |run| farewell(peer, *run))
+        self.runs ^ life ^ self.gone.get(&peer).map_or(0, |run| removal_hash(peer, *run))
     }
 
     /// Returns the combined hash of all node runs, including removed ones.
@@ -187,14 +187,14 @@ impl Table {
         let lives = &self.lives;
         let is_over = |_: &NodeId, (life, since): &mut (Option<Life>, Moment)| {
             let is_replaced = life.as_ref().is_some_and(|life| lives.contains_key(&life.peer()));
-            is_replaced || now >= *since + FAREWELL
+            is_replaced || now >= *since + REMOVAL_GRACE_PERIOD
         };
         self.departed.extract_if(.., is_over).map(|(node, _)| node).collect()
     }
 
     /// Returns when [`Table::take_departed`] must be called next.
     pub(crate) fn deadline(&self) -> Option<Moment> {
-        self.departed.values().map(|(_, since)| *since + FAREWELL).min()
+        self.departed.values().map(|(_, since)| *since + REMOVAL_GRACE_PERIOD).min()
     }
 
     /// Returns the recently removed nodes, with the time of removal.
@@ -270,12 +270,12 @@ impl Table {
         if self.lives.get(&peer).is_some_and(|life| life.run <= run) {
             self.remove_life(peer, now);
         }
-        for hash in before.into_iter().chain([run]).map(|run| farewell(peer, run)) {
+        for hash in before.into_iter().chain([run]).map(|run| removal_hash(peer, run)) {
             self.hashes.toggle(peer.bucket(), hash);
             self.runs ^= hash;
         }
         self.gone.insert(peer, run);
-        self.farewells += 1;
+        self.removal_count += 1;
         self.openings += 1;
         self.unsaved.insert(peer);
         true
@@ -297,7 +297,7 @@ impl Table {
         let now = env.now.moment;
         for (peer, run) in facts.gone {
             let is_full = self.gone.len() >= MAX_FORGOTTEN && !self.gone.contains_key(&peer);
-            if run.ms >= LATEST || is_full {
+            if run.ms >= COUNTER_LIMIT || is_full {
                 env.drops.limit += 1;
             } else if self.forget(peer, run, now) {
                 env.rumors.add_peer(peer, now);
@@ -312,7 +312,7 @@ impl Table {
             }
         }
         for extent in facts.map {
-            if extent.entry.recount.round >= LATEST {
+            if extent.entry.recount.round >= COUNTER_LIMIT {
                 env.drops.limit += 1;
                 continue;
             }
@@ -346,14 +346,15 @@ impl Table {
     /// Returns the bucket and hash of every item in the table. All block numbers in a bucket form one item.
     pub(crate) fn items(&self) -> impl Iterator<Item = (u8, u64)> {
         let lives = self.lives.iter().map(|(peer, life)| (peer.bucket(), life.hash()));
-        let gone = self.gone.iter().map(|(peer, run)| (peer.bucket(), farewell(*peer, *run)));
+        let gone = self.gone.iter().map(|(peer, run)| (peer.bucket(), removal_hash(*peer, *run)));
         lives.chain(gone).chain((0..=u8::MAX).map(|bucket| (bucket, self.map_item(bucket))))
     }
 
     /// Returns the facts whose bucket and hash satisfy `is_wanted`.
     pub(crate) fn facts_where(&self, is_wanted: impl Fn(u8, u64) -> bool) -> Facts {
         let lives = self.lives.iter().filter(|(peer, life)| is_wanted(peer.bucket(), life.hash()));
-        let gone = self.gone.iter().filter(|(peer, run)| is_wanted(peer.bucket(), farewell(**peer, **run)));
+        let gone =
+            self.gone.iter().filter(|(peer, run)| is_wanted(peer.bucket(), removal_hash(**peer, **run)));
         let buckets = (0..=u8::MAX).filter(|bucket| is_wanted(*bucket, self.map_item(*bucket)));
         let map = buckets.flat_map(numbers).map(|number| (number, self.entry(number)));
         Facts {
@@ -416,18 +417,18 @@ pub(crate) fn extents(entries: impl Iterator<Item = (u16, Entry)>) -> Vec<Extent
 
 /// Returns the hash bucket of a block number. Consecutive numbers share a bucket.
 fn bucket(number: u16) -> u8 {
-    u8::try_from(number / SHARING).unwrap_or(u8::MAX)
+    u8::try_from(number / NUMBERS_PER_BUCKET).unwrap_or(u8::MAX)
 }
 
 /// Returns the block numbers in a hash bucket.
 fn numbers(bucket: u8) -> Range<u16> {
-    let first = u16::from(bucket) * SHARING;
-    first..first + SHARING
+    let first = u16::from(bucket) * NUMBERS_PER_BUCKET;
+    first..first + NUMBERS_PER_BUCKET
 }
 
 /// Returns the hash that marks a run as removed. It differs from the hash of the active run, because no revision reaches
 /// `u64::MAX`.
-fn farewell(peer: Peer, run: Run) -> u64 {
+fn removal_hash(peer: Peer, run: Run) -> u64 {
     mix(&[run.hash(peer), u64::MAX])
 }
 
@@ -437,7 +438,7 @@ mod tests {
 
     /// With equal hashes, a removed node would never learn of its removal.
     #[test]
-    fn a_node_that_was_forgotten_has_another_hash_than_one_that_lives() {
+    fn removed_node_and_active_node_have_different_hashes() {
         let run = Run { ms: 1, random: 2, is_member: true };
         for revision in [0, 1, 2, u32::MAX] {
             let life = Life {

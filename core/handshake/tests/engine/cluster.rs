@@ -20,7 +20,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// The fault rates of the simulated network, in percent of handshake datagrams. Data path packets always arrive.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Weather {
+pub(crate) struct NetworkFaults {
     pub(crate) loses: u64,
     pub(crate) repeats: u64,
     /// The rate at which an old datagram is sent again.
@@ -28,11 +28,13 @@ pub(crate) struct Weather {
     pub(crate) slowest: Duration,
 }
 
-pub(crate) const FAIR: Weather = Weather { loses: 0, repeats: 0, replays: 0, slowest: MILLISECOND };
+pub(crate) const NO_FAULTS: NetworkFaults =
+    NetworkFaults { loses: 0, repeats: 0, replays: 0, slowest: MILLISECOND };
 /// A network that loses every handshake datagram.
-pub(crate) const SILENCE: Weather = Weather { loses: 100, repeats: 0, replays: 0, slowest: MILLISECOND };
-pub(crate) const STORM: Weather =
-    Weather { loses: 20, repeats: 20, replays: 10, slowest: Duration::from_millis(300) };
+pub(crate) const TOTAL_LOSS: NetworkFaults =
+    NetworkFaults { loses: 100, repeats: 0, replays: 0, slowest: MILLISECOND };
+pub(crate) const HEAVY_FAULTS: NetworkFaults =
+    NetworkFaults { loses: 20, repeats: 20, replays: 10, slowest: Duration::from_millis(300) };
 
 /// Returns the keys of a password file. They are cached, because derivation is slow.
 pub(crate) fn passwords(file: &str) -> PasswordKeys {
@@ -72,7 +74,7 @@ enum Message {
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) now: Moment,
-    pub(crate) weather: Weather,
+    pub(crate) faults: NetworkFaults,
     /// Interval at which each node sends a packet to every other node.
     pub(crate) traffic: Option<Duration>,
     /// Descriptions of the packets that a receiver dropped.
@@ -103,7 +105,7 @@ impl Cluster {
         let mut cluster = Cluster {
             nodes: Vec::new(),
             now: SECOND,
-            weather: FAIR,
+            faults: NO_FAULTS,
             traffic: None,
             refused: Vec::new(),
             next_traffic: Moment::ZERO,
@@ -282,22 +284,22 @@ impl Cluster {
     }
 
     fn send(&mut self, from: usize, to: usize, message: Message) {
-        let weather = self.weather;
-        if self.below(100) >= weather.loses {
+        let faults = self.faults;
+        if self.below(100) >= faults.loses {
             self.put_on_wire((from, to, message.clone()));
         }
-        if self.below(100) < weather.repeats {
+        if self.below(100) < faults.repeats {
             self.put_on_wire((from, to, message.clone()));
         }
         self.sent.push((from, to, message));
-        if self.below(100) < weather.replays {
+        if self.below(100) < faults.replays {
             let old = self.below(self.sent.len() as u64) as usize;
             self.put_on_wire(self.sent[old].clone());
         }
     }
 
     fn put_on_wire(&mut self, message: (usize, usize, Message)) {
-        let delay = Duration::from_micros(self.below(self.weather.slowest.as_micros() as u64));
+        let delay = Duration::from_micros(self.below(self.faults.slowest.as_micros() as u64));
         let number = self.below(u64::MAX);
         self.wire.insert((self.now + delay, number), message);
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tartan_handshake::{Failure, Protection};
 use tartan_model::Encryption;
 
-use cluster::{Cluster, FAIR, SECOND, SILENCE, STORM, id, passwords};
+use cluster::{Cluster, HEAVY_FAULTS, NO_FAULTS, SECOND, TOTAL_LOSS, id, passwords};
 
 const TENTH: Duration = Duration::from_millis(100);
 
@@ -32,10 +32,10 @@ fn assert_agreed(cluster: &Cluster) {
 }
 
 #[test]
-fn peers_agree_on_keys_in_any_weather() {
+fn peers_agree_on_keys_despite_network_faults() {
     for count in 2..=5 {
         let mut cluster = Cluster::new(count, "old", Encryption::Preferred, count as u64);
-        cluster.weather = STORM;
+        cluster.faults = HEAVY_FAULTS;
         cluster.traffic = Some(TENTH);
         cluster.run_until("all pairs encrypt", 300 * SECOND, Cluster::is_sealed);
         cluster.run(60 * SECOND);
@@ -46,10 +46,10 @@ fn peers_agree_on_keys_in_any_weather() {
 }
 
 #[test]
-fn new_keys_come_every_hour_and_lose_nothing() {
+fn hourly_rekeying_loses_no_packet() {
     let mut cluster = Cluster::new(3, "old", Encryption::Required, 1);
     cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
-    cluster.weather = STORM;
+    cluster.faults = HEAVY_FAULTS;
     cluster.traffic = Some(SECOND / 4);
     let spis = |cluster: &Cluster| -> Vec<u32> {
         cluster.pairs().map(|(_, it)| it.unwrap().send.as_ref().unwrap().keys.send.spi).collect()
@@ -67,7 +67,7 @@ fn new_keys_come_every_hour_and_lose_nothing() {
 }
 
 #[test]
-fn the_way_to_encryption_and_back_loses_nothing() {
+fn turning_encryption_on_and_off_loses_no_packet() {
     use Encryption::{Off, Preferred, Required};
     for (seed, ways) in (0..).zip([
         [Preferred, Required, Preferred, Off],
@@ -75,7 +75,7 @@ fn the_way_to_encryption_and_back_loses_nothing() {
         [Preferred, Off, Preferred, Off],
     ]) {
         let mut cluster = Cluster::new(3, "old", Off, seed);
-        cluster.weather = STORM;
+        cluster.faults = HEAVY_FAULTS;
         cluster.traffic = Some(TENTH / 5);
         for encryption in ways {
             // The nodes receive the new setting one after another.
@@ -98,7 +98,7 @@ fn the_way_to_encryption_and_back_loses_nothing() {
 }
 
 #[test]
-fn a_peer_that_starts_again_gets_new_keys() {
+fn restarted_peer_gets_new_keys() {
     let mut cluster = Cluster::new(2, "old", Encryption::Required, 1);
     cluster.traffic = Some(TENTH);
     cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
@@ -117,13 +117,13 @@ fn a_peer_that_starts_again_gets_new_keys() {
 
 /// Agents that are started together become ready at different times.
 #[test]
-fn peers_agree_as_soon_as_the_last_one_is_there() {
+fn handshake_completes_as_soon_as_the_last_peer_starts() {
     for last in [0, 1] {
         let mut cluster = Cluster::new(2, "old", Encryption::Required, 1);
-        cluster.weather = SILENCE;
+        cluster.faults = TOTAL_LOSS;
         // After 2 s, the backoff has pushed the other node's next retransmission far into the future.
         cluster.run(2 * SECOND);
-        cluster.weather = FAIR;
+        cluster.faults = NO_FAULTS;
         cluster.restart(last, "old");
         cluster.run_until("all pairs encrypt", SECOND / 2, Cluster::is_sealed);
     }
@@ -131,7 +131,7 @@ fn peers_agree_as_soon_as_the_last_one_is_there() {
 
 /// The data path may confirm a revision only after a new engine has taken over, so revisions must be unique across restarts.
 #[test]
-fn no_two_engines_give_a_revision_the_same_number() {
+fn revisions_increase_across_restarts() {
     let mut cluster = Cluster::new(2, "old", Encryption::Required, 1);
     let mut last = 0;
     for _ in 0..3 {
@@ -147,7 +147,7 @@ fn no_two_engines_give_a_revision_the_same_number() {
 
 /// During a password rotation, a node must reach peers that are at the same step, one step behind, or one step ahead.
 #[test]
-fn files_of_neighbouring_steps_agree() {
+fn adjacent_rotation_steps_are_compatible() {
     let files = ["old", "old\nnew", "new\nold", "new"];
     for (step, own) in files.iter().enumerate() {
         for other in files.iter().take(step + 2).skip(step.saturating_sub(1)) {
@@ -177,10 +177,10 @@ fn copy_to_all(cluster: &mut Cluster, file: &str, tenths: u64) {
 }
 
 #[test]
-fn a_new_password_loses_nothing() {
+fn password_rotation_loses_no_packet() {
     let mut cluster = Cluster::new(3, "old", Encryption::Required, 7);
     cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
-    cluster.weather = STORM;
+    cluster.faults = HEAVY_FAULTS;
     cluster.traffic = Some(TENTH / 5);
     for file in ["old\nnew", "new\nold", "new"] {
         copy_to_all(&mut cluster, file, 50);
@@ -194,7 +194,7 @@ fn a_new_password_loses_nothing() {
 
 /// An operator starts the next rotation step as soon as the password test allows it.
 #[test]
-fn a_new_password_loses_nothing_in_a_hurry() {
+fn fast_password_rotation_loses_no_packet() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(3, "old", Encryption::Required, seed);
         cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
@@ -211,7 +211,7 @@ fn a_new_password_loses_nothing_in_a_hurry() {
 }
 
 #[test]
-fn lines_may_change_places_in_the_middle_of_a_handshake() {
+fn password_lines_can_be_swapped_during_a_handshake() {
     for pause in 0..20 {
         let mut cluster = Cluster::new(2, "old\nnew", Encryption::Required, 1);
         cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
@@ -226,7 +226,7 @@ fn lines_may_change_places_in_the_middle_of_a_handshake() {
 }
 
 #[test]
-fn a_password_that_is_gone_takes_its_keys_along() {
+fn removing_a_password_discards_its_keys() {
     let mut cluster = Cluster::new(2, "old", Encryption::Required, 1);
     cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);
     let now = cluster.now;
@@ -273,13 +273,13 @@ fn a_peer_that_dies_while_it_tests_its_passwords_keeps_its_keys() {
     cluster.nodes[0].engine.test_passwords();
     let has_refused = |cluster: &Cluster| cluster.nodes[1].engine.counters().wrong_passwords > 0;
     cluster.run_until("a wrong password", 5 * SECOND, has_refused);
-    cluster.weather = SILENCE;
+    cluster.faults = TOTAL_LOSS;
     cluster.run(60 * SECOND);
     assert_eq!(cluster.nodes[1].engine.protection(&id(0)), before);
 }
 
 #[test]
-fn a_test_of_the_passwords_says_who_accepts_which() {
+fn password_test_reports_which_passwords_each_peer_accepts() {
     let mut cluster = Cluster::new(4, "old\nnew", Encryption::Preferred, 1);
     cluster.restart(1, "new\nold");
     cluster.restart(2, "old");
@@ -287,7 +287,9 @@ fn a_test_of_the_passwords_says_who_accepts_which() {
     let keys = |cluster: &Cluster| [1, 2, 3].map(|peer| cluster.nodes[0].engine.protection(&id(peer)));
     let before = keys(&cluster);
     cluster.nodes[0].engine.test_passwords();
-    cluster.run_until("the password test has finished", 5 * SECOND, |cluster| cluster.nodes[0].engine.password_test().is_some());
+    cluster.run_until("the password test has finished", 5 * SECOND, |cluster| {
+        cluster.nodes[0].engine.password_test().is_some()
+    });
     let found = cluster.nodes[0].engine.password_test().unwrap();
     let accepts: Vec<_> = found.into_iter().map(|report| (report.accepts, report.failure)).collect();
     let [one, two, none] = [Some(1), Some(2), None];

@@ -42,7 +42,11 @@ fn only_the_published_key_gets_a_session() {
                 cluster.nodes[peer].engine.test_passwords();
                 cluster.run(SECOND * 10);
                 let trial = cluster.nodes[peer].engine.password_test().unwrap().remove(0);
-                assert_eq!(trial.failure, Some(Failure::IdentityRefused), "a password test must be refused too");
+                assert_eq!(
+                    trial.failure,
+                    Some(Failure::IdentityRefused),
+                    "a password test must be refused too"
+                );
                 publish_all(&mut cluster);
                 cluster.run_until("the right key gets a session", SECOND * 60, Cluster::is_sealed);
             }

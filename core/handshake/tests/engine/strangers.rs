@@ -37,7 +37,7 @@ fn a_wrong_password_gets_few_guesses() {
 }
 
 #[test]
-fn another_key_is_refused_until_the_store_or_a_person_confirms_it() {
+fn changed_key_is_refused_until_published_or_unpinned() {
     for is_published in [true, false] {
         let mut cluster = Cluster::new(2, "old", Encryption::Required, 3);
         cluster.run_until("all pairs encrypt", 2 * SECOND, Cluster::is_sealed);

@@ -138,7 +138,7 @@ impl Pair {
 }
 
 #[test]
-fn both_leave_a_path_that_loses_packets_in_one_direction() {
+fn both_nodes_abandon_a_path_that_loses_packets_in_one_direction() {
     for (there, back) in [(Wire::Cut, Wire::Cut), (Wire::Cut, Wire::Whole), (Wire::Whole, Wire::Cut)] {
         let mut pair = Pair::new();
         (pair.nodes[0].wire, pair.nodes[1].wire) = (there, back);
@@ -146,7 +146,10 @@ fn both_leave_a_path_that_loses_packets_in_one_direction() {
         assert!(left.is_some(), "{there:?} {back:?}: {:?}", pair.faults());
         pair.run(60);
         assert!(pair.faults().iter().all(Option::is_some), "{there:?} {back:?}: {:?}", pair.faults());
-        assert!(pair.nodes.iter().all(|node| node.changes.len() < 4), "no node may return to the faulty path");
+        assert!(
+            pair.nodes.iter().all(|node| node.changes.len() < 4),
+            "no node may return to the faulty path"
+        );
 
         pair.nodes.iter_mut().for_each(|node| node.wire = Wire::Whole);
         let back = pair.run_until(6, |pair| pair.faults() == [None, None]);
@@ -155,7 +158,7 @@ fn both_leave_a_path_that_loses_packets_in_one_direction() {
 }
 
 #[test]
-fn a_path_that_loses_large_packets_is_left_too() {
+fn a_path_that_loses_large_packets_is_abandoned() {
     let mut pair = Pair::new();
     pair.nodes[1].wire = Wire::Narrow;
     let traffic = pair.now + Duration::from_secs(1);
@@ -166,7 +169,7 @@ fn a_path_that_loses_large_packets_is_left_too() {
 }
 
 #[test]
-fn a_path_that_fails_again_and_again_is_held_for_longer() {
+fn hold_time_grows_when_a_path_fails_repeatedly() {
     let mut pair = Pair::new();
     let mut times = Vec::new();
     for _ in 0..4 {
@@ -180,7 +183,7 @@ fn a_path_that_fails_again_and_again_is_held_for_longer() {
 }
 
 #[test]
-fn a_peer_that_comes_back_begins_anew() {
+fn removing_a_peer_clears_its_path_faults() {
     let mut pair = Pair::new();
     pair.nodes[0].wire = Wire::Cut;
     pair.run_until(10, |pair| pair.faults().iter().all(Option::is_some)).unwrap();
@@ -192,7 +195,7 @@ fn a_peer_that_comes_back_begins_anew() {
 }
 
 #[test]
-fn what_an_earlier_agent_knew_of_a_path_holds_until_it_carries_packets() {
+fn a_restored_fault_lasts_until_the_path_passes_probes() {
     let mut pair = Pair::new();
     let (other, now) = (pair.nodes[1].address, pair.now);
     let node = &mut pair.nodes[0];
@@ -205,7 +208,7 @@ fn what_an_earlier_agent_knew_of_a_path_holds_until_it_carries_packets() {
 }
 
 #[test]
-fn a_set_of_paths_is_what_it_was_made_of() {
+fn a_path_set_contains_exactly_its_members() {
     let set = PathSet::from_iter([Path::Direct, Path::Sleeve]);
     assert_eq!(PathSet::from_bits(set.bits()), set);
     assert_eq!([Path::Direct, Path::Vxlan, Path::Sleeve].map(|path| set.contains(path)), [true, false, true]);

@@ -6,14 +6,14 @@ use tartan_model::NodeId;
 
 use crate::engine::Engine;
 use crate::frame::{HEADER, Header};
+use crate::next_hop::Way;
 use crate::peer::{Peer, datagram_limit, node_number};
-use crate::way::Way;
 use crate::{DropReason, Moment};
 
 /// Maximum number of candidate relays that are probed at once for one peer.
-const MAX_ASKED: usize = 4;
+const MAX_PROBED_RELAYS: usize = 4;
 /// Maximum number of candidate relays that a handshake is sent through while the peer has no relay.
-const MAX_HANDSHAKES: usize = 2;
+const MAX_HANDSHAKE_RELAYS: usize = 2;
 /// The number of unanswered rounds of probes in which only the best relays are tried.
 const BEST_ROUNDS: u32 = 4;
 
@@ -34,15 +34,15 @@ impl Engine {
     }
 
     /// Probes the peer at index `at` through several candidate relays.
-    pub(super) fn ask_relays(&mut self, at: usize, now: Moment) {
+    pub(super) fn probe_relays(&mut self, at: usize, now: Moment) {
         let Some(peer) = self.peers.get(at) else { return };
         let ask = |relay: &Peer| {
             let way = self.through(relay, peer);
             (relay.id, way, datagram_limit(self.settings.mtu, way.to))
         };
-        let relays = self.relays_to_ask(peer, MAX_ASKED).into_iter().map(ask).collect();
+        let relays = self.relays_to_probe(peer, MAX_PROBED_RELAYS).into_iter().map(ask).collect();
         let Some(peer) = self.peers.get_mut(at) else { return };
-        for (to, datagram) in peer.ask_through(relays, now) {
+        for (to, datagram) in peer.probe_through(relays, now) {
             self.outbox.push(to, 0, &datagram);
         }
     }
@@ -60,8 +60,8 @@ impl Engine {
             return;
         }
         let known = self.detour(peer);
-        let most = if known.is_some() { 0 } else { MAX_HANDSHAKES };
-        let others = self.relays_to_ask(peer, most).into_iter().map(|relay| self.through(relay, peer));
+        let most = if known.is_some() { 0 } else { MAX_HANDSHAKE_RELAYS };
+        let others = self.relays_to_probe(peer, most).into_iter().map(|relay| self.through(relay, peer));
         let ways: Vec<Way> = known.into_iter().chain(others).collect();
         for way in ways {
             let mut whole = vec![0; way.overhead() + datagram.len()];
@@ -72,7 +72,7 @@ impl Engine {
 
     /// Relays a datagram from the peer at index `from`. It goes directly to its destination if possible, otherwise through one
     /// more relay, but never back to its sender.
-    pub(super) fn pass_on(
+    pub(super) fn relay_datagram(
         &mut self,
         from: usize,
         header: &Header,
@@ -103,7 +103,7 @@ impl Engine {
     /// Returns up to `count` relays to try. In a large cluster, nodes do not publish the peers that they cannot reach
     /// at all, so the best candidates may all be cut off too. After some rounds, half of the result therefore rotates
     /// through the other candidates.
-    fn relays_to_ask(&self, peer: &Peer, count: usize) -> Vec<&Peer> {
+    fn relays_to_probe(&self, peer: &Peer, count: usize) -> Vec<&Peer> {
         let (mut relays, rounds) = (self.relays(peer), peer.path.lost());
         if let Some(others) =
             relays.get_mut(count / 2..).filter(|others| others.len() > count / 2 && rounds > BEST_ROUNDS)
@@ -121,7 +121,7 @@ impl Engine {
     fn relays(&self, peer: &Peer) -> Vec<&Peer> {
         let is_other = |relay: &&Peer| relay.id != peer.id && Some(relay.id) != peer.relay();
         let mut relays: Vec<&Peer> =
-            self.peers.iter().filter(is_other).filter(|relay| relay.passes_on()).collect();
+            self.peers.iter().filter(is_other).filter(|relay| relay.can_act_as_relay()).collect();
         relays
             .sort_by_key(|relay| (!relay.reaches(peer), relay.location.is_hidden(), relay.path.round_trip()));
         relays

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use tartan_model::NodeId;
 
+use crate::next_hop::{RelayPath, Way};
 use crate::path::{Path, SMALLEST};
 use crate::peer::Peer;
 use crate::probe::Probe;
-use crate::way::{Detour, Way};
 use crate::{DropReason, Moment};
 
 /// Maximum interval between direct probes while the peer is reached through a relay.
-const STRAIGHT_AGAIN: Duration = Duration::from_secs(4);
+const DIRECT_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The interval between searches for a relay while the direct path is lossy.
 const RELAY_SEARCH: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ impl Peer {
             if losses.is_some_and(|(relayed, straight)| relayed + RELAY_GAIN > straight) {
                 self.relay_search_at = now + RELAY_PAUSE;
             } else if detour.path.is_alive() != Some(false) {
-                self.path.begin_by(now + STRAIGHT_AGAIN);
+                self.path.begin_by(now + DIRECT_PROBE_INTERVAL);
                 self.detour = Some(detour);
             }
         }
@@ -54,11 +54,11 @@ impl Peer {
 
     /// Returns one probe to the peer through each candidate relay. Each entry of `relays` has the relay's ID, the route, and
     /// the largest datagram that the link to the relay accepts.
-    pub(crate) fn ask_through(&mut self, relays: Vec<(NodeId, Way, u16)>, now: Moment) -> Vec<Sent> {
+    pub(crate) fn probe_through(&mut self, relays: Vec<(NodeId, Way, u16)>, now: Moment) -> Vec<Sent> {
         self.asked.clear();
         let mut probes = Vec::new();
         for (relay, way, limit) in relays {
-            let detour = Detour::new(relay, limit, now);
+            let detour = RelayPath::new(relay, limit, now);
             probes.extend(self.ask(&[SMALLEST.min(limit)], self.token ^ detour.token(), &way, now));
             self.asked.push(detour);
         }
@@ -77,7 +77,7 @@ impl Peer {
         let through = probe.token ^ self.token;
         if through == 0 {
             self.path.on_answer(probe.size, probe.sent, now);
-            if self.is_straight_good() {
+            if self.is_direct_path_good() {
                 self.detour = None;
             }
             return Ok(());
@@ -99,7 +99,7 @@ impl Peer {
     }
 
     /// Returns true if the direct path answered its last round and is not lossy.
-    pub(super) fn is_straight_good(&self) -> bool {
+    pub(super) fn is_direct_path_good(&self) -> bool {
         self.path.lost() == 0 && self.path.loss().is_none()
     }
 

@@ -8,6 +8,6 @@
 )]
 
 mod common;
-mod laws;
+mod properties;
 mod relays;
 mod simulation;

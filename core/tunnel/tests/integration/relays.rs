@@ -5,7 +5,7 @@ use std::time::Duration;
 use tartan_model::Mac;
 use tartan_tunnel::{Arrival, DropReason, Event};
 
-use crate::common::kernel::{Row, datagram, expand, framed, unframed};
+use crate::common::kernel::{GsoPacket, datagram, expand, framed, unframed};
 use crate::common::net::{Net, address};
 use crate::common::{mac, node_id};
 
@@ -43,7 +43,7 @@ fn exchange(net: &mut Net, time: Duration) -> (usize, Duration) {
 }
 
 #[test]
-fn a_third_node_passes_packets_on_unopened() {
+fn a_third_node_relays_packets_without_delivering_them() {
     for is_sealed in [false, true] {
         let mut net = Net::new(3, &[(0, 2)], is_sealed);
         net.run_until(SECOND / 2, |net| net.relay(0, 2) == Some(1) && net.relay(2, 0) == Some(1));
@@ -52,7 +52,8 @@ fn a_third_node_passes_packets_on_unopened() {
         // A TCP super-packet arrives intact, in datagrams that fit the link despite the relay header.
         net.run(SECOND);
         net.nodes[2].received.clear();
-        let row = Row { is_tcp: true, segment: Some(1300), ..datagram("10.1.0.1", "10.3.0.1", &[7; 50_000]) };
+        let row =
+            GsoPacket { is_tcp: true, segment: Some(1300), ..datagram("10.1.0.1", "10.3.0.1", &[7; 50_000]) };
         net.send(0, &row.read());
         net.run(Duration::from_millis(5));
         let received: Vec<_> = net.nodes[2].received.iter().flat_map(|packet| expand(packet)).collect();
@@ -62,7 +63,7 @@ fn a_third_node_passes_packets_on_unopened() {
 }
 
 #[test]
-fn another_node_takes_over_from_one_that_dies() {
+fn a_failed_relay_is_replaced() {
     let mut net = Net::new(4, &[(0, 3)], true);
     net.run_until(SECOND, |net| net.relay(0, 3).is_some() && net.relay(3, 0).is_some());
     exchange(&mut net, SECOND);
@@ -97,7 +98,7 @@ fn a_relay_that_loses_more_than_the_link_is_not_kept() {
 }
 
 #[test]
-fn the_nearest_node_passes_packets_on() {
+fn the_nearest_node_becomes_the_relay() {
     for far in [1, 2] {
         let mut net = Net::new(4, &[], true);
         net.far.insert(far);
@@ -109,7 +110,7 @@ fn the_nearest_node_passes_packets_on() {
 }
 
 #[test]
-fn packets_go_straight_again_without_a_loss() {
+fn switching_back_to_the_direct_path_loses_no_packets() {
     let mut net = Net::new(3, &[(0, 2)], true);
     net.run_until(SECOND, |net| net.relay(0, 2).is_some() && net.relay(2, 0).is_some());
     // Run long enough for probes of the direct path to become infrequent.
@@ -123,7 +124,7 @@ fn packets_go_straight_again_without_a_loss() {
 }
 
 #[test]
-fn two_nodes_pass_packets_on_but_not_three() {
+fn packets_cross_two_relays_but_not_three() {
     for count in [4, 5] {
         let far = (0..count).flat_map(|one| (one + 2..count).map(move |other| (one, other)));
         let mut net = Net::new(count, &far.collect::<Vec<_>>(), true);
@@ -134,7 +135,7 @@ fn two_nodes_pass_packets_on_but_not_three() {
 }
 
 #[test]
-fn nodes_that_say_that_they_do_not_reach_a_peer_are_asked_last() {
+fn relays_that_report_a_peer_unreachable_are_tried_last() {
     // Only node 8 can reach node 9.
     let far: Vec<_> = (0..8).map(|at| (at, 9)).collect();
     let mut net = Net::new(10, &far, false);
@@ -155,7 +156,7 @@ fn the_only_relay_is_found_although_no_node_publishes_its_failures() {
 }
 
 #[test]
-fn nothing_is_passed_on_where_it_is_not_wanted_or_not_known() {
+fn no_relay_is_used_if_disabled_or_unsupported() {
     for is_known in [false, true] {
         let mut net = Net::new(3, &[(0, 2)], false);
         net.configure(|_, of, peer| {
@@ -169,7 +170,7 @@ fn nothing_is_passed_on_where_it_is_not_wanted_or_not_known() {
 }
 
 #[test]
-fn a_handshake_reaches_a_peer_through_others() {
+fn a_handshake_reaches_a_peer_through_relays() {
     let mut net = Net::new(4, &[(0, 3)], false);
     net.run(SECOND);
     let hello = [tartan_handshake::FIRST_BYTE, 1, 2, 3];
@@ -183,7 +184,7 @@ fn a_handshake_reaches_a_peer_through_others() {
 }
 
 #[test]
-fn strangers_have_nothing_passed_on() {
+fn datagrams_from_unknown_senders_are_not_relayed() {
     let mut net = Net::new(3, &[(0, 2)], false);
     net.run(SECOND);
     net.sent.clear();
@@ -199,7 +200,7 @@ fn strangers_have_nothing_passed_on() {
 }
 
 #[test]
-fn a_frame_for_many_comes_to_each_node_once() {
+fn a_flooded_frame_reaches_each_node_once() {
     let mut net = Net::new(4, &[(0, 2)], true);
     net.run(2 * SECOND);
     let packet = packet(0, 3, 1);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tartan_model::Cipher;
 use tartan_tunnel::{DropReason, Event};
 
-use crate::common::kernel::{Row, datagram, expand};
+use crate::common::kernel::{GsoPacket, datagram, expand};
 use crate::common::{Datagram, Line, keys, node_id};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -18,7 +18,7 @@ fn numbered(end: usize, number: u32) -> Vec<u8> {
 
 /// Returns a full-size TCP segment.
 fn segment() -> Vec<u8> {
-    Row { is_tcp: true, ..datagram("10.1.0.1", "10.2.0.2", &[7; 1398]) }.read()
+    GsoPacket { is_tcp: true, ..datagram("10.1.0.1", "10.2.0.2", &[7; 1398]) }.read()
 }
 
 /// Sends one datagram per millisecond in each direction, calling `happens` before each step. Returns the number of lost
@@ -46,7 +46,7 @@ fn drops(line: &Line, end: usize, reason: DropReason) -> u64 {
 }
 
 #[test]
-fn both_ends_learn_what_passes() {
+fn both_ends_discover_the_path_mtu() {
     for (is_ipv6, mtu, cipher, largest) in [
         (false, 1500, None, 1450),
         (true, 1500, None, 1430),
@@ -108,7 +108,7 @@ fn a_path_that_replaces_another_one_knows_its_mtu_before_packets_come() {
 }
 
 #[test]
-fn a_way_that_is_blocked_in_one_direction_does_not_work_for_either() {
+fn a_path_blocked_in_one_direction_is_down_for_both_ends() {
     let mut line = Line::new(false, 1500);
     line.settle();
     line.ways[0].mtu = 0;
@@ -126,7 +126,7 @@ fn a_way_that_is_blocked_in_one_direction_does_not_work_for_either() {
 }
 
 #[test]
-fn nothing_is_lost_when_keys_come_and_go() {
+fn key_changes_lose_no_packets() {
     let mut line = Line::new(false, 1500);
     line.settle();
     let cipher = Cipher::Aes256Gcm;
@@ -155,21 +155,32 @@ fn nothing_is_lost_when_keys_come_and_go() {
         (None, None),
     ];
     for (number, old) in steps {
-        assert_eq!(lost_while(&mut line, SECOND, change(number, old)), 0, "keys {number:?}, old keys {old:?}");
+        assert_eq!(
+            lost_while(&mut line, SECOND, change(number, old)),
+            0,
+            "keys {number:?}, old keys {old:?}"
+        );
         let last = line.sent.last().unwrap();
-        assert_eq!(last.bytes[1] & 0x30 != 0, number.is_some(), "the last frame must be encrypted exactly if there are keys");
+        assert_eq!(
+            last.bytes[1] & 0x30 != 0,
+            number.is_some(),
+            "the last frame must be encrypted exactly if there are keys"
+        );
     }
     assert!(line.nodes.iter().all(|node| node.engine.drops().is_empty()));
 }
 
 #[test]
-fn nothing_is_plain_where_sealing_is_required() {
+fn no_plaintext_passes_if_encryption_is_required() {
     let mut line = Line::new(false, 1500);
     line.configure(0, |peer| peer.requires_sealing = true);
     line.send(0, &[numbered(0, 1)]);
     line.send(1, &[numbered(1, 1)]);
     line.run(SECOND);
-    assert!(line.sent.iter().all(|datagram| datagram.to == 0), "only the node that does not require encryption may send");
+    assert!(
+        line.sent.iter().all(|datagram| datagram.to == 0),
+        "only the node that does not require encryption may send"
+    );
     assert!(line.nodes[0].received.is_empty());
     assert!(drops(&line, 0, DropReason::Unsealed) >= 2, "a packet and a frame");
     line.seal(Cipher::Aes256Gcm, 1, None);
@@ -206,7 +217,7 @@ fn an_address_behind_nat_is_learned_from_sealed_frames_only() {
 }
 
 #[test]
-fn recorded_frames_count_once() {
+fn replayed_frames_are_dropped() {
     let mut line = Line::new(false, 1500);
     line.seal(Cipher::Aes256Gcm, 1, None);
     line.settle();
@@ -228,7 +239,7 @@ fn recorded_frames_count_once() {
 }
 
 #[test]
-fn strangers_may_only_shake_hands_and_not_too_often() {
+fn unknown_senders_can_only_send_rate_limited_handshakes() {
     let mut line = Line::new(false, 1500);
     line.settle();
     line.run(Duration::from_millis(10));
@@ -254,7 +265,7 @@ fn strangers_may_only_shake_hands_and_not_too_often() {
 }
 
 #[test]
-fn packets_without_a_way_are_counted() {
+fn unroutable_and_malformed_packets_are_counted() {
     let mut line = Line::new(false, 1500);
     line.send(0, &[datagram("10.1.0.1", "10.9.0.1", b"x").read(), vec![0; 9], vec![0; 30]]);
     assert_eq!(drops(&line, 0, DropReason::Unrouted), 1);
@@ -262,7 +273,7 @@ fn packets_without_a_way_are_counted() {
 }
 
 #[test]
-fn packets_to_several_peers_do_not_tear_each_others_trains() {
+fn interleaved_packets_are_batched_per_peer() {
     let mut line = Line::new(false, 1500);
     line.settle();
     let node = &mut line.nodes[0];
@@ -293,10 +304,10 @@ fn packets_to_several_peers_do_not_tear_each_others_trains() {
 }
 
 #[test]
-fn what_is_larger_than_a_frame_arrives_in_fragments() {
+fn oversized_packets_are_fragmented_and_reassembled() {
     let mut line = Line::new(false, 1500);
     line.settle();
-    let row = Row { has_open_checksum: false, ..datagram("10.1.0.1", "10.2.0.2", &[7; 9000]) };
+    let row = GsoPacket { has_partial_checksum: false, ..datagram("10.1.0.1", "10.2.0.2", &[7; 9000]) };
     line.send(0, &[row.read()]);
     assert!(line.flying.iter().all(|datagram| datagram.bytes.len() <= 1472));
     line.run(Duration::from_millis(5));

@@ -9,19 +9,19 @@ use tartan_testkit::wait_until;
 use tempfile::tempdir;
 
 use crate::CHANNEL;
-use crate::daemons::{Bird, PATIENCE, bird_config, frr_config, start_frr};
+use crate::daemons::{Bird, WAIT_TIMEOUT, bird_config, frr_config, start_frr};
 use crate::driver::Driver;
 use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, config, sessions};
 
 #[test]
-fn one_of_two_connections_stays() {
-    with_both_kinds(connect_at_one_moment);
+fn a_collision_leaves_one_connection() {
+    with_both_kinds(connect_simultaneously);
 }
 
 /// Checks that the connection opened by the side with the higher BGP identifier survives. That is the router's connection for
 /// the speaker in namespace 1, and the speaker's own in namespace 4.
-fn connect_at_one_moment(kind: Kind) {
+fn connect_simultaneously(kind: Kind) {
     let (lan, folders) = (Lan::new(&format!("co-{kind}"), 4), [(); 2].map(|()| tempdir().unwrap()));
     let peer = PeerConfig { is_passive: true, ..PeerConfig::new(kind.router_as, 100) };
     let peers: BTreeMap<IpAddr, PeerConfig> =
@@ -43,13 +43,13 @@ fn connect_at_one_moment(kind: Kind) {
 /// `true` means that the speaker opened the surviving connection.
 fn collide(mut driver: Driver, expected: Vec<(IpAddr, bool)>) {
     let mut called = BTreeSet::new();
-    wait_until("each router has one connection left, and its session is up", PATIENCE, || {
+    wait_until("each router has one connection left, and its session is up", WAIT_TIMEOUT, || {
         for (peer, theirs) in driver.accept() {
             let is_first = called.insert(peer);
             let ours = is_first.then(|| driver.connect(peer));
             // Wait until the router has sent its OPEN on both connections, so that neither has a head start.
             for stream in [&theirs].into_iter().chain(&ours) {
-                stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
                 assert!(stream.peek(&mut [0]).unwrap() > 0, "{peer} has closed a connection");
             }
             driver.begin(peer, theirs, false);

@@ -15,7 +15,7 @@ use crate::kind::Kind;
 use crate::lan::{Lan, addresses, prefixes};
 
 /// The timeout for events that usually take seconds. It is generous because other tests may load the machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The communities of the routers' own prefixes.
 pub(crate) const ROUTER_TAGS: [AnyCommunity; 2] = [
@@ -122,7 +122,7 @@ pub(crate) fn start_frr(
     // Remove a stale socket from a daemon that was killed.
     let _ = fs::remove_file(&socket);
     let daemon = Daemon::start(&mut command);
-    wait_until(&format!("{name} is ready"), PATIENCE, || Path::new(&socket).exists());
+    wait_until(&format!("{name} is ready"), WAIT_TIMEOUT, || Path::new(&socket).exists());
     daemon
 }
 

@@ -1,6 +1,6 @@
 //! Tests the speaker against BIRD, FRR, GoBGP and ExaBGP at once, each with one session per address family.
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use tartan_bgp::{PeerConfig, SpeakerConfig};
 use tartan_io_bgp::Desired;
 use tartan_model::Cidr;
@@ -16,12 +16,12 @@ use crate::others::{exabgp_updates, gobgp_routes, start_exabgp, start_gobgp};
 const ROUTERS: [&str; 4] = ["BIRD", "FRR", "GoBGP", "ExaBGP"];
 
 #[test]
-fn routers_of_the_same_as() {
+fn routes_are_exchanged_over_ibgp() {
     assert_all_exchange("ri", 4_200_000_001, [4_200_000_001; 4]);
 }
 
 #[test]
-fn routers_of_other_ases() {
+fn routes_are_exchanged_over_ebgp() {
     assert_all_exchange("re", OWN_AS, [4_200_000_002, 4_200_000_003, 4_200_000_004, 4_200_000_005]);
 }
 
@@ -43,7 +43,7 @@ fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
     let _gobgp = start_gobgp(&lan, 4, gobgp, kinds[2], true);
 
     for (number, router) in (2..).zip(ROUTERS) {
-        wait_until(&format!("the routes of {router} are known"), PATIENCE, || {
+        wait_until(&format!("the routes of {router} are known"), WAIT_TIMEOUT, || {
             speaker.count_known(number) == 2
         });
     }
@@ -53,28 +53,30 @@ fn assert_all_exchange(name: &str, own_as: u32, router_ases: [u32; 4]) {
         assert!(ROUTER_TAGS.iter().all(|tag| path.attributes.has(*tag)), "{path:?}");
     }
     let details = |prefix: Cidr| ask_frr(frr, &[&format!("show bgp {} unicast {prefix}", prefix.family())]);
-    wait_until("BIRD knows the speaker's routes", PATIENCE, || has_own(&bird.routes()));
-    wait_until("FRR knows the speaker's routes", PATIENCE, || has_own(&prefixes(1).map(details).concat()));
-    wait_until("GoBGP knows the speaker's routes", PATIENCE, || has_own(&gobgp_routes(&lan, 4)));
-    wait_until("ExaBGP knows the speaker's routes", PATIENCE, || has_own(&exabgp_updates(exabgp)));
+    wait_until("BIRD knows the speaker's routes", WAIT_TIMEOUT, || has_own(&bird.routes()));
+    wait_until("FRR knows the speaker's routes", WAIT_TIMEOUT, || {
+        has_own(&prefixes(1).map(details).concat())
+    });
+    wait_until("GoBGP knows the speaker's routes", WAIT_TIMEOUT, || has_own(&gobgp_routes(&lan, 4)));
+    wait_until("ExaBGP knows the speaker's routes", WAIT_TIMEOUT, || has_own(&exabgp_updates(exabgp)));
 
-    let in_bird = || sum_behind(&bird.ask(&["show", "protocols", "all"]), "Import updates:");
-    let in_frr = || sum_behind(&ask_frr(frr, &["show bgp neighbors json"]), "\"updatesRecv\":");
+    let in_bird = || sum_after(&bird.ask(&["show", "protocols", "all"]), "Import updates:");
+    let in_frr = || sum_after(&ask_frr(frr, &["show bgp neighbors json"]), "\"updatesRecv\":");
     let (by_bird, by_frr, reported) = (in_bird(), in_frr(), speaker.reported(2));
     speaker.take_lost();
     bird.ask(&["reload", "in", "all"]);
     ask_frr(frr, &["clear bgp * soft in"]);
-    wait_until("BIRD gets all routes again", PATIENCE, || in_bird() > by_bird);
-    wait_until("FRR gets all routes again", PATIENCE, || in_frr() > by_frr);
+    wait_until("BIRD gets all routes again", WAIT_TIMEOUT, || in_bird() > by_bird);
+    wait_until("FRR gets all routes again", WAIT_TIMEOUT, || in_frr() > by_frr);
     bird.ask(&["reload", "out", "all"]);
-    wait_until("BIRD announces its routes again", PATIENCE, || {
+    wait_until("BIRD announces its routes again", WAIT_TIMEOUT, || {
         speaker.reported(2).into_iter().zip(reported).all(|(now, before)| now > before)
     });
     let lost = speaker.take_lost();
     assert!(prefixes(2).iter().all(|prefix| !lost.contains(prefix)), "{lost:?}");
 
     speaker.server.leave();
-    wait_until("the routers have forgotten the speaker's routes", PATIENCE, || {
+    wait_until("the routers have forgotten the speaker's routes", WAIT_TIMEOUT, || {
         let shown = [bird.routes(), frr_routes(frr), gobgp_routes(&lan, 4)].concat();
         prefixes(1).iter().all(|prefix| !shown.contains(&prefix.to_string()))
     });
@@ -89,7 +91,7 @@ fn has_own(shown: &str) -> bool {
 }
 
 /// Returns the sum of the numbers that follow each occurrence of `words`.
-fn sum_behind(text: &str, words: &str) -> u32 {
+fn sum_after(text: &str, words: &str) -> u32 {
     let number = |rest: &str| rest.split_whitespace().next()?.trim_matches(',').parse::<u32>().ok();
     text.split(words).skip(1).filter_map(number).sum()
 }

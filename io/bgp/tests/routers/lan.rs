@@ -158,23 +158,23 @@ impl Speaker {
 
     /// Returns the current next hops of a prefix.
     pub(crate) fn next_hops(&mut self, prefix: &Cidr) -> BTreeSet<IpAddr> {
-        self.hear();
+        self.receive_reports();
         self.known.get(prefix).cloned().unwrap_or_default()
     }
 
     /// Returns how many times each prefix of a namespace has been reported so far.
     pub(crate) fn reported(&mut self, number: u8) -> [usize; 2] {
-        self.hear();
+        self.receive_reports();
         prefixes(number).map(|prefix| self.reported.get(&prefix).copied().unwrap_or(0))
     }
 
     /// Returns the prefixes that were reported without a next hop since the last call.
     pub(crate) fn take_lost(&mut self) -> BTreeSet<Cidr> {
-        self.hear();
+        self.receive_reports();
         std::mem::take(&mut self.lost)
     }
 
-    fn hear(&mut self) {
+    fn receive_reports(&mut self) {
         for (prefix, route) in self.routes.try_iter().flatten() {
             *self.reported.entry(prefix).or_default() += 1;
             if route.next_hops.is_empty() {

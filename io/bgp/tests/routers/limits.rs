@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use tartan_bgp::PeerConfig;
 use tartan_io_bgp::Desired;
 use tartan_model::{Cidr, Family};
@@ -17,12 +17,12 @@ use crate::lan::{Lan, Speaker, addresses, sessions};
 
 #[test]
 fn too_many_prefixes_end_a_session() {
-    with_both_kinds(announce_too_much);
+    with_both_kinds(exceed_prefix_limits);
 }
 
 /// Exceeds prefix limits in both directions. The speaker in namespace 1 accepts no prefixes from the routers. The routers
 /// accept only two prefixes from the speaker in namespace 4, which announces more.
-fn announce_too_much(kind: Kind) {
+fn exceed_prefix_limits(kind: Kind) {
     let (lan, folders) = (Lan::new(&format!("mp-{kind}"), 4), [(); 2].map(|()| tempdir().unwrap()));
     let speak = |number, max_prefixes, own: Vec<Cidr>| {
         // The speaker is passive, because a new connection attempt would overwrite the session's last error.
@@ -51,7 +51,7 @@ fn announce_too_much(kind: Kind) {
 /// Waits until each of the four sessions has reported `reason` as its last error at least once.
 fn wait_until_refused(speaker: &Speaker, reason: &str) {
     let mut refused: BTreeSet<IpAddr> = BTreeSet::new();
-    wait_until(reason, PATIENCE, || {
+    wait_until(reason, WAIT_TIMEOUT, || {
         let peers = speaker.server.peers().unwrap();
         let is_refused = peers.iter().filter(|peer| peer.last_error.as_deref() == Some(reason));
         refused.extend(is_refused.map(|peer| peer.address));

@@ -28,7 +28,7 @@ mod shutdown;
 use std::num::NonZeroU8;
 use std::time::{Duration, Instant};
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use nix::sys::signal::Signal;
 use tartan_bgp::bfd::{self, Timing, Watch};
 use tartan_bgp::{Password, PeerConfig, State};
@@ -40,7 +40,7 @@ use kind::{Kind, with_both_kinds};
 use lan::{Lan, Speaker, addresses, prefixes, sessions};
 
 /// Maximum time for BFD to detect a hung router. BFD takes about 1 s, whereas BGP alone takes the hold time of 9 s.
-const NOTICED: Duration = Duration::from_secs(3);
+const MAX_DETECTION_TIME: Duration = Duration::from_secs(3);
 /// BIRD channel options that export the static routes and import all routes.
 const CHANNEL: &str = "import all; export where source = RTS_STATIC; next hop self;";
 
@@ -55,13 +55,13 @@ const BOTH: Security = Security { password: Some("s3cret"), ttl: true };
 
 impl Security {
     /// Returns the settings as BIRD session options.
-    fn of_bird(self) -> String {
+    fn bird_options(self) -> String {
         let password = self.password.map(|password| format!("password \"{password}\"; "));
         password.unwrap_or_default() + if self.ttl { "ttl security on;" } else { "" }
     }
 
     /// Returns the settings as FRR neighbor settings.
-    fn of_frr(self) -> Vec<String> {
+    fn frr_settings(self) -> Vec<String> {
         let password = self.password.map(|password| format!("password {password}"));
         password.into_iter().chain(self.ttl.then(|| "ttl-security hops 1".into())).collect()
     }
@@ -78,56 +78,58 @@ fn desired(kind: Kind, security: Security) -> Desired {
     Desired {
         peers: sessions(2, &peer),
         own: prefixes(1).map(|prefix| (prefix, Vec::new())).into(),
-        bfd: addresses(2).map(|address| (address, Watch { timing, asks_kernel: false })).into(),
+        bfd: addresses(2).map(|address| (address, Watch { timing, probes_kernel: false })).into(),
     }
 }
 
 /// Asserts that the speaker and the router each learn the other's two prefixes. `shown` returns the router's routes.
 fn assert_exchanged(mut speaker: Speaker, mut shown: impl FnMut() -> String) {
-    wait_until("the router's routes are known", PATIENCE, || speaker.count_known(2) == 2);
-    wait_until("the router knows the speaker's routes", PATIENCE, || {
+    wait_until("the router's routes are known", WAIT_TIMEOUT, || speaker.count_known(2) == 2);
+    wait_until("the router knows the speaker's routes", WAIT_TIMEOUT, || {
         let shown = shown();
         shown.contains("10.1.0.0/24") && shown.contains("fd01::/64")
     });
-    wait_until("both sessions are up", PATIENCE, || {
+    wait_until("both sessions are up", WAIT_TIMEOUT, || {
         let peers = speaker.server.peers().unwrap();
         peers.iter().all(|peer| peer.state == State::Established && peer.received == 1)
     });
     speaker.server.leave();
-    wait_until("the router has removed the speaker's routes", PATIENCE, || !shown().contains("10.1.0.0/24"));
+    wait_until("the router has removed the speaker's routes", WAIT_TIMEOUT, || {
+        !shown().contains("10.1.0.0/24")
+    });
 }
 
 /// Asserts that the routes of a hung router are removed promptly, and are learned again when the router resumes.
-fn assert_noticed(mut speaker: Speaker, daemons: &[&Daemon]) {
-    wait_until("BFD is up", PATIENCE, || {
+fn assert_hang_detected(mut speaker: Speaker, daemons: &[&Daemon]) {
+    wait_until("BFD is up", WAIT_TIMEOUT, || {
         let states = speaker.server.bfd_states().unwrap().into_values();
         states.eq([bfd::State::Up; 2])
     });
-    wait_until("the router's routes are known", PATIENCE, || speaker.count_known(2) == 2);
+    wait_until("the router's routes are known", WAIT_TIMEOUT, || speaker.count_known(2) == 2);
     // Until its next packet, a router whose session has just come up may announce an interval of a second (RFC 5880,
     // section 6.8.3). The detection time would then be 3 s.
     std::thread::sleep(Duration::from_millis(1100));
     daemons.iter().for_each(|daemon| daemon.signal(Signal::SIGSTOP));
     let start = Instant::now();
-    wait_until("the router's routes are removed", PATIENCE, || speaker.count_known(2) == 0);
+    wait_until("the router's routes are removed", WAIT_TIMEOUT, || speaker.count_known(2) == 0);
     let time = start.elapsed();
     daemons.iter().for_each(|daemon| daemon.signal(Signal::SIGCONT));
-    assert!(time < NOTICED, "{time:?}");
-    wait_until("the router's routes are learned again", PATIENCE, || speaker.count_known(2) == 2);
+    assert!(time < MAX_DETECTION_TIME, "{time:?}");
+    wait_until("the router's routes are learned again", WAIT_TIMEOUT, || speaker.count_known(2) == 2);
 }
 
 #[test]
-fn bird_that_hangs() {
+fn bfd_detects_hung_bird() {
     with_both_kinds(|kind| {
         let (lan, folder) = (Lan::new(&format!("bb-{kind}"), 2), tempfile::tempdir().unwrap());
         let config = bird_config(kind, &[1], "bfd on; connect retry time 1;", CHANNEL);
         let bird = Bird::start(&lan, folder.path(), &config);
-        assert_noticed(lan.speak(1, desired(kind, Security::default())), &[&bird.daemon]);
+        assert_hang_detected(lan.speak(1, desired(kind, Security::default())), &[&bird.daemon]);
     });
 }
 
 #[test]
-fn frr_that_hangs() {
+fn bfd_detects_hung_frr() {
     with_both_kinds(|kind| {
         let (lan, folder) = (Lan::new(&format!("fb-{kind}"), 2), tempfile::tempdir().unwrap());
         let start = |name: &str, config: &str, options: &[&str]| {
@@ -140,11 +142,11 @@ fn frr_that_hangs() {
         let bgpd = start("bgpd", &frr_config(2, kind, &[1], &[], false), &[]);
         let mut speaker = lan.speak(1, desired(kind, Security::default()));
         // Enable BFD only after the BGP sessions are up. Otherwise FRR would restart BFD when they come up.
-        wait_until("the router's routes are known", PATIENCE, || speaker.count_known(2) == 2);
+        wait_until("the router's routes are known", WAIT_TIMEOUT, || speaker.count_known(2) == 2);
         let in_bgp = format!("router bgp {}", kind.router_as);
         let watch = addresses(1).map(|own| format!("neighbor {own} bfd"));
         ask_frr(folder.path(), &["configure terminal", &in_bgp, &watch[0], &watch[1]]);
-        assert_noticed(speaker, &[&bfdd, &bgpd]);
+        assert_hang_detected(speaker, &[&bfdd, &bgpd]);
     });
 }
 
@@ -152,7 +154,7 @@ fn frr_that_hangs() {
 fn bird_with_a_password_and_ttl_security() {
     with_both_kinds(|kind| {
         let (lan, folder) = (Lan::new(&format!("bs-{kind}"), 2), tempfile::tempdir().unwrap());
-        let config = bird_config(kind, &[1], &BOTH.of_bird(), CHANNEL);
+        let config = bird_config(kind, &[1], &BOTH.bird_options(), CHANNEL);
         let bird = Bird::start(&lan, folder.path(), &config);
         assert_exchanged(lan.speak(1, desired(kind, BOTH)), || bird.routes());
     });
@@ -162,7 +164,7 @@ fn bird_with_a_password_and_ttl_security() {
 fn frr_with_a_password_and_ttl_security() {
     with_both_kinds(|kind| {
         let (lan, folder) = (Lan::new(&format!("fs-{kind}"), 2), tempfile::tempdir().unwrap());
-        let settings = BOTH.of_frr();
+        let settings = BOTH.frr_settings();
         let settings: Vec<&str> = settings.iter().map(String::as_str).collect();
         let config = frr_config(2, kind, &[1], &settings, false);
         let _bgpd = start_frr(&lan, 2, folder.path(), "bgpd", &config, &["-Z"]);
@@ -173,15 +175,15 @@ fn frr_with_a_password_and_ttl_security() {
 /// With mismatched settings the kernels silently drop each other's packets, so the speaker must report the likely cause. A
 /// changed password takes effect immediately.
 #[test]
-fn settings_that_do_not_fit_are_told() {
+fn mismatched_security_settings_are_reported() {
     let (lan, folder) = (Lan::new("no", 2), tempfile::tempdir().unwrap());
     let (kind, right) = (Kind::EXTERNAL, Security { ttl: false, ..BOTH });
-    let bird = Bird::start(&lan, folder.path(), &bird_config(kind, &[1], &right.of_bird(), CHANNEL));
+    let bird = Bird::start(&lan, folder.path(), &bird_config(kind, &[1], &right.bird_options(), CHANNEL));
     let wrong = Security { password: Some("another"), ttl: false };
     let speaker = lan.speak(1, desired(kind, wrong));
     for (settings, reason) in [(wrong, "the passwords differ"), (BOTH, "without TTL security")] {
         speaker.server.set(desired(kind, settings));
-        wait_until(reason, PATIENCE, || {
+        wait_until(reason, WAIT_TIMEOUT, || {
             let says_why = |error: &String| error.contains(reason);
             let peers = speaker.server.peers().unwrap();
             peers.iter().all(|peer| peer.last_error.as_ref().is_some_and(says_why))

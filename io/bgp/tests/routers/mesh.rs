@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tartan_bgp::PeerConfig;
 use tartan_io_bgp::Desired;
@@ -12,7 +12,7 @@ use crate::lan::{Lan, OWN_AS, Speaker, addresses, prefixes};
 
 const NODES: u8 = 50;
 /// Maximum time from the start of the first speaker until all routes are learned.
-const CONVERGED: Duration = Duration::from_secs(10);
+const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(10);
 
 #[test]
 fn fifty_nodes_know_all_routes_within_ten_seconds() {
@@ -30,11 +30,11 @@ fn fifty_nodes_know_all_routes_within_ten_seconds() {
     let mut speakers: Vec<Speaker> = (1..=NODES).map(speak).collect();
     for (number, speaker) in (1..).zip(&mut speakers) {
         for other in (1..=NODES).filter(|other| *other != number) {
-            wait_until(&format!("{number} knows the routes of {other}"), PATIENCE, || {
+            wait_until(&format!("{number} knows the routes of {other}"), WAIT_TIMEOUT, || {
                 speaker.count_known(other) == 2
             });
         }
     }
     let time = start.elapsed();
-    assert!(time < CONVERGED, "{time:?}");
+    assert!(time < MAX_CONVERGENCE_TIME, "{time:?}");
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use tartan_bgp::{PeerConfig, SpeakerConfig};
 use tartan_io_bgp::Desired;
 use tartan_testkit::wait_until;
@@ -15,11 +15,11 @@ use crate::kind::{Kind, with_both_kinds};
 use crate::lan::{Lan, addresses, config, prefixes};
 
 #[test]
-fn one_session_by_ipv4_has_both_families() {
-    with_both_kinds(exchange_by_ipv4);
+fn ipv4_session_carries_both_families() {
+    with_both_kinds(exchange_over_ipv4);
 }
 
-fn exchange_by_ipv4(kind: Kind) {
+fn exchange_over_ipv4(kind: Kind) {
     let (lan, folders) = (Lan::new(&format!("bf-{kind}"), 3), [(); 2].map(|()| tempdir().unwrap()));
     let [in_bird, in_frr] = folders.each_ref().map(|folder| folder.path());
     let [own, _] = addresses(1);
@@ -38,21 +38,21 @@ fn exchange_by_ipv4(kind: Kind) {
     let own_routes = prefixes(1).map(|prefix| (prefix, Vec::new())).into();
     let mut speaker = lan.speak(1, Desired { peers, own: own_routes, ..Desired::default() });
     for number in [2, 3] {
-        wait_until(&format!("both routes of router {number} are known"), PATIENCE, || {
+        wait_until(&format!("both routes of router {number} are known"), WAIT_TIMEOUT, || {
             speaker.count_known(number) == 2
         });
     }
     let has_own = |shown: &str| prefixes(1).iter().all(|prefix| shown.contains(&prefix.to_string()));
-    wait_until("BIRD knows the speaker's routes", PATIENCE, || has_own(&bird.routes()));
-    wait_until("FRR knows the speaker's routes", PATIENCE, || has_own(&frr_routes(in_frr)));
+    wait_until("BIRD knows the speaker's routes", WAIT_TIMEOUT, || has_own(&bird.routes()));
+    wait_until("FRR knows the speaker's routes", WAIT_TIMEOUT, || has_own(&frr_routes(in_frr)));
 }
 
 #[test]
-fn ipv4_routes_go_by_ipv6() {
-    with_both_kinds(exchange_by_ipv6);
+fn ipv4_routes_use_ipv6_next_hops() {
+    with_both_kinds(exchange_over_ipv6);
 }
 
-fn exchange_by_ipv6(kind: Kind) {
+fn exchange_over_ipv6(kind: Kind) {
     let (lan, folders) = (Lan::new(&format!("nh-{kind}"), 3), [(); 2].map(|()| tempdir().unwrap()));
     let [in_bird, in_frr] = folders.each_ref().map(|folder| folder.path());
     let [_, own] = addresses(1);
@@ -73,15 +73,15 @@ fn exchange_by_ipv6(kind: Kind) {
     let mut speaker = lan.start(1, by_ipv6, false, desired);
     for number in [2, 3] {
         let next_hops = BTreeSet::from([addresses(number)[1]]);
-        wait_until(&format!("both routes of router {number} have an IPv6 next hop"), PATIENCE, || {
+        wait_until(&format!("both routes of router {number} have an IPv6 next hop"), WAIT_TIMEOUT, || {
             prefixes(number).iter().all(|prefix| speaker.next_hops(prefix) == next_hops)
         });
     }
     let [prefix, _] = prefixes(1).map(|prefix| prefix.to_string());
-    wait_until("BIRD knows the speaker's route", PATIENCE, || {
+    wait_until("BIRD knows the speaker's route", WAIT_TIMEOUT, || {
         bird.ask(&["show", "route", &prefix, "all"]).contains(&format!("BGP.next_hop: {own}"))
     });
-    wait_until("FRR knows the speaker's route", PATIENCE, || {
+    wait_until("FRR knows the speaker's route", WAIT_TIMEOUT, || {
         let shown = ask_frr(in_frr, &[&format!("show bgp ipv4 unicast {prefix} json")]);
         shown.contains(&format!("\"ip\":\"{own}\""))
     });

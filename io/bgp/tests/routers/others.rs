@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use tartan_model::Family;
 use tartan_testkit::wait_until;
 
@@ -37,7 +37,7 @@ pub(crate) fn start_gobgp(lan: &Lan, number: u8, folder: &Path, kind: Kind, is_p
         let (family, prefix) = (family.to_string(), prefix.to_string());
         let tags = ["community", COMMUNITY, "large-community", LARGE_COMMUNITY];
         let words = [&["gobgp", "global", "rib", "add", "-a", &family, &prefix][..], &tags].concat();
-        wait_until("GoBGP accepts a route", PATIENCE, || {
+        wait_until("GoBGP accepts a route", WAIT_TIMEOUT, || {
             lan.command(number, &words).output().unwrap().status.success()
         });
     }
@@ -57,7 +57,7 @@ pub(crate) fn gobgp_routes(lan: &Lan, number: u8) -> String {
 /// Starts ExaBGP and makes it announce the prefixes of its namespace.
 pub(crate) fn start_exabgp(lan: &Lan, number: u8, folder: &Path, kind: Kind) -> Daemon {
     let Kind { own_as, router_as } = kind;
-    let file = heard(folder).display().to_string();
+    let file = updates_file(folder).display().to_string();
     let mut config = format!("process ear {{ run /bin/sh -c \"cat >> {file}\"; encoder json; }}\n");
     let [router_id, _] = addresses(number);
     let ends = addresses(1).into_iter().zip(addresses(number));
@@ -80,9 +80,9 @@ pub(crate) fn start_exabgp(lan: &Lan, number: u8, folder: &Path, kind: Kind) -> 
 
 /// Returns all updates received by the ExaBGP instance that was started with `folder`.
 pub(crate) fn exabgp_updates(folder: &Path) -> String {
-    fs::read_to_string(heard(folder)).unwrap_or_default()
+    fs::read_to_string(updates_file(folder)).unwrap_or_default()
 }
 
-fn heard(folder: &Path) -> PathBuf {
+fn updates_file(folder: &Path) -> PathBuf {
     folder.join("heard.json")
 }

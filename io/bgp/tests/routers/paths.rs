@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use tartan_bgp::PeerConfig;
 use tartan_io_bgp::Desired;
 use tartan_model::{Cidr, Family};
@@ -28,12 +28,12 @@ pub(crate) fn wait_until_reached_by(speaker: &mut Speaker, numbers: &[u8]) {
     for (family, prefix) in shared().into_iter().enumerate() {
         let next_hops: BTreeSet<IpAddr> = numbers.iter().map(|number| addresses(*number)[family]).collect();
         let what = format!("{prefix} has the next hops {next_hops:?}");
-        wait_until(&what, PATIENCE, || speaker.next_hops(&prefix) == next_hops);
+        wait_until(&what, WAIT_TIMEOUT, || speaker.next_hops(&prefix) == next_hops);
     }
 }
 
 #[test]
-fn bird_announces_both() {
+fn bird_announces_two_paths() {
     with_both_kinds(announce_by_bird);
 }
 
@@ -59,11 +59,11 @@ fn announce_by_bird(kind: Kind) {
 }
 
 #[test]
-fn frr_passes_both_on() {
-    with_both_kinds(pass_on_by_frr);
+fn frr_forwards_two_paths() {
+    with_both_kinds(forward_through_frr);
 }
 
-fn pass_on_by_frr(kind: Kind) {
+fn forward_through_frr(kind: Kind) {
     let (lan, folder) = (Lan::new(&format!("pf-{kind}"), 4), tempdir().unwrap());
     // zebra reports to bgpd which next hops are reachable.
     let _zebra = start_frr(&lan, 2, folder.path(), "zebra", "hostname zebra\n", &[]);

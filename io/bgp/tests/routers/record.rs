@@ -6,7 +6,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use nix::sys::signal::Signal;
 use tartan_bgp::{PeerConfig, SpeakerConfig, State};
 use tartan_testkit::wait_until;
@@ -38,7 +38,7 @@ impl Recorder {
     }
 
     fn wait_for_routes(&mut self) {
-        wait_until("both sessions are up, and have a route", PATIENCE, || {
+        wait_until("both sessions are up, and have a route", WAIT_TIMEOUT, || {
             self.driver.step();
             let peers = self.driver.peers();
             peers.iter().all(|peer| peer.state == State::Established && peer.received == 1)
@@ -47,12 +47,12 @@ impl Recorder {
 
     /// Runs until each session has had two periodic keepalives, then stops the router and writes the recording to a file.
     fn finish(mut self, name: &str, router: &Daemon, version: &str) {
-        wait_until("keepalives have arrived", PATIENCE, || {
+        wait_until("keepalives have arrived", WAIT_TIMEOUT, || {
             self.driver.step();
             self.driver.recording.matches(" Keepalive").count() >= 6
         });
         router.signal(Signal::SIGTERM);
-        wait_until("the router has ended its sessions", PATIENCE, || {
+        wait_until("the router has ended its sessions", WAIT_TIMEOUT, || {
             self.driver.step();
             self.driver.connections().is_empty()
         });

@@ -1,6 +1,6 @@
 //! Tests route reflection (RFC 4456), with the speaker as a reflector and as a client of BIRD and FRR. All are in one AS.
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use tartan_bgp::{Export, PeerConfig};
 use tartan_io_bgp::Desired;
 use tartan_testkit::wait_until;
@@ -19,7 +19,7 @@ fn assert_reflected(lan: &Lan) {
         lan.speak(number, Desired { peers, own, ..Desired::default() })
     });
     for (speaker, other) in speakers.iter_mut().zip([3, 1]) {
-        wait_until("the other speaker's routes are known", PATIENCE, || speaker.count_known(other) == 2);
+        wait_until("the other speaker's routes are known", WAIT_TIMEOUT, || speaker.count_known(other) == 2);
     }
 }
 
@@ -57,6 +57,6 @@ fn the_speaker_reflects_for_bird_and_frr() {
         let next_hops = addresses(number).map(|address| address.to_string());
         words.iter().chain(&next_hops).all(|word| routes.contains(word))
     };
-    wait_until("BIRD knows the routes of FRR", PATIENCE, || shows(&bird.routes(), 3));
-    wait_until("FRR knows the routes of BIRD", PATIENCE, || shows(&frr_routes(frr.path()), 2));
+    wait_until("BIRD knows the routes of FRR", WAIT_TIMEOUT, || shows(&bird.routes(), 3));
+    wait_until("FRR knows the routes of BIRD", WAIT_TIMEOUT, || shows(&frr_routes(frr.path()), 2));
 }

@@ -1,7 +1,7 @@
 //! Tests which routes survive restarts and resets: graceful restart with BIRD and FRR (RFC 4724), and graceful notifications
 //! and hard resets with FRR (RFC 8538).
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use tartan_bgp::{PeerConfig, State};
 use tartan_io_bgp::Desired;
 use tartan_testkit::wait_until;
@@ -23,22 +23,22 @@ fn desired(kind: Kind) -> Desired {
 }
 
 fn wait_until_up(speaker: &mut Speaker) {
-    wait_until("all sessions are up", PATIENCE, || {
+    wait_until("all sessions are up", WAIT_TIMEOUT, || {
         let peers = speaker.server.peers().unwrap();
         peers.iter().all(|peer| peer.state == State::Established)
     });
-    wait_until("all routes are known", PATIENCE, || speaker.count_known(2) + speaker.count_known(3) == 4);
+    wait_until("all routes are known", WAIT_TIMEOUT, || speaker.count_known(2) + speaker.count_known(3) == 4);
 }
 
 /// Waits until a router has announced both its routes again. `before` holds the earlier announcement count of each route.
-fn wait_until_repeated(speaker: &mut Speaker, number: u8, before: [usize; 2]) {
-    wait_until(&format!("router {number} has announced its routes again"), PATIENCE, || {
+fn wait_until_reannounced(speaker: &mut Speaker, number: u8, before: [usize; 2]) {
+    wait_until(&format!("router {number} has announced its routes again"), WAIT_TIMEOUT, || {
         speaker.reported(number).into_iter().zip(before).all(|(now, before)| now > before)
     });
 }
 
 #[test]
-fn restarts_cost_no_route_and_hard_resets_do() {
+fn restarts_keep_routes_and_hard_resets_remove_them() {
     with_both_kinds(restart_and_reset);
 }
 
@@ -66,13 +66,13 @@ fn restart_and_reset(kind: Kind) {
     speaker.take_lost();
     let before = [2, 3].map(|number| speaker.reported(number));
     drop(routers);
-    wait_until("the speaker notices", PATIENCE, || {
+    wait_until("the speaker notices", WAIT_TIMEOUT, || {
         let peers = speaker.server.peers().unwrap();
         peers.iter().all(|peer| peer.state < State::Established)
     });
     let (bird, _bgpd) = start(&["-R"]);
     for (number, before) in [2, 3].into_iter().zip(before) {
-        wait_until_repeated(&mut speaker, number, before);
+        wait_until_reannounced(&mut speaker, number, before);
     }
     wait_until_up(&mut speaker);
     assert!(speaker.take_lost().is_empty());
@@ -82,9 +82,9 @@ fn restart_and_reset(kind: Kind) {
         let shown = [bird.routes(), frr_routes(in_frr)];
         shown.iter().all(|shown| prefixes(1).iter().all(|prefix| shown.contains(&prefix.to_string())))
     };
-    wait_until("the routers know its routes", PATIENCE, has_routes);
+    wait_until("the routers know its routes", WAIT_TIMEOUT, has_routes);
     drop(speaker);
-    wait_until("the routers notice", PATIENCE, || {
+    wait_until("the routers notice", WAIT_TIMEOUT, || {
         let is_up = ask_frr(in_frr, &["show bgp summary json"]).contains("\"state\":\"Established\"");
         !is_up && !bird.ask(&["show", "protocols"]).contains("Established")
     });
@@ -98,12 +98,12 @@ fn restart_and_reset(kind: Kind) {
     speaker.take_lost();
     let before = speaker.reported(3);
     ask_frr(in_frr, &["clear bgp *"]);
-    wait_until_repeated(&mut speaker, 3, before);
+    wait_until_reannounced(&mut speaker, 3, before);
     assert!(speaker.take_lost().is_empty());
     ask_frr(in_frr, &["configure terminal", &in_bgp, "bgp hard-administrative-reset"]);
     ask_frr(in_frr, &["clear bgp *"]);
     let mut lost = speaker.take_lost();
-    wait_until("FRR's routes are removed temporarily", PATIENCE, || {
+    wait_until("FRR's routes are removed temporarily", WAIT_TIMEOUT, || {
         lost.append(&mut speaker.take_lost());
         prefixes(3).iter().all(|prefix| lost.contains(prefix))
     });

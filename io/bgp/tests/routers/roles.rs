@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::daemons::PATIENCE;
+use crate::daemons::WAIT_TIMEOUT;
 use tartan_bgp::{PeerConfig, Role};
 use tartan_io_bgp::Desired;
 use tartan_testkit::wait_until;
@@ -27,7 +27,7 @@ fn desired(role: Role) -> Desired {
 }
 
 #[test]
-fn providers_want_customers() {
+fn providers_accept_only_the_customer_role() {
     let (lan, folders) = (Lan::new("ro", 3), [(); 2].map(|()| tempdir().unwrap()));
     let options = "local role provider; require roles on;";
     let _bird = Bird::start(&lan, folders[0].path(), &bird_config(Kind::EXTERNAL, &[1], options, CHANNEL));
@@ -35,7 +35,7 @@ fn providers_want_customers() {
     let _bgpd = start_frr(&lan, 3, folders[1].path(), "bgpd", &bgpd, &["-Z"]);
 
     let mut speaker = lan.speak(1, desired(Role::Customer));
-    wait_until("the routers' routes are known", PATIENCE, || {
+    wait_until("the routers' routes are known", WAIT_TIMEOUT, || {
         speaker.count_known(2) + speaker.count_known(3) == 4
     });
     for path in speaker.server.ask_paths(None, 100).recv().unwrap() {
@@ -43,7 +43,7 @@ fn providers_want_customers() {
     }
     speaker.server.set(desired(Role::Peer));
     let mut refused: BTreeSet<IpAddr> = BTreeSet::new();
-    wait_until("each session was refused for its role", PATIENCE, || {
+    wait_until("each session was refused for its role", WAIT_TIMEOUT, || {
         let peers = speaker.server.peers().unwrap().into_iter();
         let is_role = |error: &str| error.contains("roles do not match");
         refused.extend(peers.filter(|it| it.last_error.as_deref().is_some_and(is_role)).map(|it| it.address));

@@ -25,11 +25,11 @@ fn bird(kind: Kind, community: &str) -> String {
 }
 
 #[test]
-fn a_router_that_is_about_to_leave_is_avoided() {
-    with_both_kinds(leave_one_after_the_other);
+fn router_in_graceful_shutdown_is_avoided() {
+    with_both_kinds(shut_down_each_router);
 }
 
-fn leave_one_after_the_other(kind: Kind) {
+fn shut_down_each_router(kind: Kind) {
     let (lan, folders) = (Lan::new(&format!("gs-{kind}"), 3), [(); 2].map(|()| tempdir().unwrap()));
     let [in_bird, in_frr] = folders.each_ref().map(|folder| folder.path());
     let router = Bird::start(&lan, in_bird, &bird(kind, "(65000, 7)"));

@@ -11,7 +11,7 @@ use crate::names::{LabNode, LabelError, OUTSIDE};
 use crate::state::State;
 
 /// The smallest MTU of a link that carries IPv4, in bytes (RFC 791, section 3.2).
-const MIN_SIZE: u16 = 68;
+const MIN_MTU: u16 = 68;
 
 /// A fault that is injected into a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,13 +53,9 @@ pub enum Fault {
         percent: u8,
     },
     /// The node's agent was killed with SIGKILL.
-    Kill {
-        node: LabNode,
-    },
+    Kill { node: LabNode },
     /// The node's agent was stopped with SIGTERM.
-    Stop {
-        node: LabNode,
-    },
+    Stop { node: LabNode },
 }
 
 /// The two ends between which a network fault applies.
@@ -108,7 +104,7 @@ impl Fault {
 
     /// Returns true if two faults are equivalent. The order of the ends matters only for one-way faults.
     pub fn is_same(&self, other: &Fault) -> bool {
-        self == other || self.has_no_direction() && self.turned() == *other
+        self == other || self.is_symmetric() && self.turned() == *other
     }
 
     /// Returns true if two faults cannot be active together, because they are equivalent or stop the same agent.
@@ -132,7 +128,7 @@ impl Fault {
             Fault::BlockUdp { port: 0, .. } | Fault::OneWayUdp { port: 0, .. } => {
                 "port 0 is invalid; ports are 1 to 65535"
             }
-            Fault::Mtu { size, .. } if *size < MIN_SIZE => {
+            Fault::Mtu { size, .. } if *size < MIN_MTU => {
                 "the MTU is too small; SIZE must be 68 to 65535 bytes"
             }
             Fault::Loss { percent, .. } if !(1..=100).contains(percent) => "PERCENT must be 1 to 100",
@@ -141,7 +137,7 @@ impl Fault {
         bail!(Usage(format!("fault {self}: {wrong}")))
     }
 
-    fn has_no_direction(&self) -> bool {
+    fn is_symmetric(&self) -> bool {
         !matches!(self, Fault::OneWay(_) | Fault::OneWayUdp { .. })
     }
 
@@ -235,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_written_down_and_read_again() {
+    fn faults_round_trip_through_json() {
         let node: LabNode = "n3".parse().unwrap();
         let faults = [
             (Fault::Partition(pair("n1", "n2")), json!({"kind": "partition", "from": "n1", "to": "n2"})),
@@ -257,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_ends_matters_only_to_what_has_a_direction() {
+    fn order_of_ends_matters_only_for_one_way_faults() {
         let loss = |from, to| Fault::Loss { pair: pair(from, to), percent: 10 };
         assert!(loss("n1", "n2").is_same(&loss("n2", "n1")));
         assert!(!loss("n1", "n2").is_same(&loss("n1", "n3")));

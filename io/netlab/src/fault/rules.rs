@@ -11,7 +11,7 @@ use tartan_dataplane::nftables::{
 use tartan_kernel::{Batch, KernelError, Nftables, Rtnl, netns};
 use tartan_model::IfName;
 
-use super::bar::{Bar, What, bars};
+use super::blocked_traffic::{BlockedTraffic, PacketMatch, blocked_traffic};
 use super::kind::{End, Fault, Pair};
 use crate::names::{LabNode, OUTSIDE, WIRE};
 use crate::state::{Interface, State};
@@ -34,31 +34,31 @@ const ICMPV6: &[u8] = &[58];
 const SOLICITATION: &[u8] = &[135];
 const ADVERTISEMENT: &[u8] = &[136];
 /// A link's default maximum number of segments in one GSO packet (GSO_MAX_SEGS, linux/netdevice.h).
-const ANY_SEGMENTS: u32 = 65535;
+const DEFAULT_GSO_MAX_SEGS: u32 = 65535;
 
 /// Replaces the rules for the faults in `before` with the rules for the active faults in `state`.
 ///
 /// # Errors
 /// Fails if the kernel refuses. The rules are then unchanged, unless the only failure was in restoring a link's GSO limit.
 pub(super) fn write(state: &State, before: &[Fault]) -> Result<()> {
-    let (was, is) = (ends_by_size(state, before), ends_by_size(state, &state.faults));
+    let (was, is) = (mtu_fault_ends(state, before), mtu_fault_ends(state, &state.faults));
     let written = limit_segments(state, &is, 1).and_then(|()| commit(state, before));
     let free = if written.is_ok() { &was - &is } else { &is - &was };
-    written.and(limit_segments(state, &free, ANY_SEGMENTS))
+    written.and(limit_segments(state, &free, DEFAULT_GSO_MAX_SEGS))
 }
 
 fn commit(state: &State, before: &[Fault]) -> Result<()> {
-    let bars: Vec<Bar<'_>> = state.faults.iter().flat_map(bars).collect();
-    if bars.is_empty() && before.iter().all(|fault| fault.ended().is_some()) {
+    let blocked_traffic: Vec<BlockedTraffic<'_>> = state.faults.iter().flat_map(blocked_traffic).collect();
+    if blocked_traffic.is_empty() && before.iter().all(|fault| fault.ended().is_some()) {
         return Ok(());
     }
     let mut batch = Batch::default();
     // Add the table first, because deleting it fails if it does not exist.
     batch.add_table(TableFamily::Bridge, TABLE, 0);
     batch.delete_table(TableFamily::Bridge, TABLE);
-    if !bars.is_empty() {
+    if !blocked_traffic.is_empty() {
         batch.add_table(TableFamily::Bridge, TABLE, 0);
-        batch.fill_table(&table(state, &bars));
+        batch.fill_table(&table(state, &blocked_traffic));
     }
     let wire = wire::open(&state.name.netns(WIRE))?;
     let mut nftables = netns::run_in(wire.as_fd(), Nftables::open)??;
@@ -69,8 +69,8 @@ fn commit(state: &State, before: &[Fault]) -> Result<()> {
     nftables.commit(&batch).map_err(refused).context("the kernel rejected the fault injection rules")
 }
 
-fn table(state: &State, bars: &[Bar<'_>]) -> Table {
-    let rules: Vec<(Hook, Rule)> = bars.iter().flat_map(|bar| rules(state, bar)).collect();
+fn table(state: &State, blocked_traffic: &[BlockedTraffic<'_>]) -> Table {
+    let rules: Vec<(Hook, Rule)> = blocked_traffic.iter().flat_map(|bar| rules(state, bar)).collect();
     let chain = |(name, hook): (&'static str, Hook)| Chain {
         name: name.into(),
         base: Some(Base { kind: BaseKind::Filter, hook, priority: 0 }),
@@ -82,7 +82,7 @@ fn table(state: &State, bars: &[Bar<'_>]) -> Table {
 
 /// Returns the rules that drop this traffic, each with its hook. Traffic to and from the outside host passes through the
 /// router, which is the bridge itself, so it uses the input and output hooks.
-fn rules(state: &State, bar: &Bar<'_>) -> Vec<(Hook, Rule)> {
+fn rules(state: &State, bar: &BlockedTraffic<'_>) -> Vec<(Hook, Rule)> {
     let from = |interface: &Interface| Statement::Is(Field::Iifname, port(interface));
     let to = |interface: &Interface| Statement::Is(Field::Oifname, port(interface));
     let first = |node: &LabNode| state.interfaces(node).ok().and_then(|all| all.into_iter().next());
@@ -102,13 +102,13 @@ fn rules(state: &State, bar: &Bar<'_>) -> Vec<(Hook, Rule)> {
 }
 
 /// Returns the match conditions for `what`. A packet matches if it satisfies any one of the returned rules.
-fn matches(what: What) -> Vec<Rule> {
+fn matches(what: PacketMatch) -> Vec<Rule> {
     let is = |field, value: &'static [u8]| Statement::Is(field, Cow::Borrowed(value));
     let not = |field, value: &'static [u8]| Statement::Not(field, Cow::Borrowed(value));
     let (ipv4, ipv6) = (is(Field::EtherType, IPV4), is(Field::EtherType, IPV6));
     match what {
-        What::Everything => vec![Vec::new()],
-        What::Packets => vec![
+        PacketMatch::Everything => vec![Vec::new()],
+        PacketMatch::Packets => vec![
             vec![ipv4],
             vec![ipv6.clone(), not(Field::Protocol, ICMPV6)],
             vec![
@@ -118,12 +118,12 @@ fn matches(what: What) -> Vec<Rule> {
                 not(Field::IcmpType, ADVERTISEMENT),
             ],
         ],
-        What::Udp(port) => {
+        PacketMatch::Udp(port) => {
             let port = Cow::Owned(port.to_be_bytes().to_vec());
             vec![vec![is(Field::Protocol, UDP), Statement::Is(Field::DestinationPort, port)]]
         }
-        What::LongerThan(size) => vec![vec![Statement::LongerThan(size.into())]],
-        What::Percent(percent) => vec![vec![Statement::Percent(percent)]],
+        PacketMatch::LongerThan(size) => vec![vec![Statement::LongerThan(size.into())]],
+        PacketMatch::Percent(percent) => vec![vec![Statement::Percent(percent)]],
     }
 }
 
@@ -150,7 +150,7 @@ fn limit_segments(state: &State, ends: &BTreeSet<(End, u8)>, segments: u32) -> R
         match set {
             // The link was deleted or renamed in the meantime. That must not prevent removing the faults.
             Err(KernelError::Refused { source, .. })
-                if segments == ANY_SEGMENTS && source.errno == nix::libc::ENODEV => {}
+                if segments == DEFAULT_GSO_MAX_SEGS && source.errno == nix::libc::ENODEV => {}
             other => other.with_context(|| format!("node {name}"))?,
         }
     }
@@ -158,7 +158,7 @@ fn limit_segments(state: &State, ends: &BTreeSet<(End, u8)>, segments: u32) -> R
 }
 
 /// Returns the ends of all MTU faults, each with the number of its affected interface.
-fn ends_by_size(state: &State, faults: &[Fault]) -> BTreeSet<(End, u8)> {
+fn mtu_fault_ends(state: &State, faults: &[Fault]) -> BTreeSet<(End, u8)> {
     let mtu = faults.iter().filter(|fault| matches!(fault, Fault::Mtu { .. }));
     let ends = mtu.filter_map(Fault::pair).flat_map(|Pair { from, to }| {
         let joined = from.node().zip(to.node()).and_then(|(a, b)| state.joined(a, b).ok().flatten());

@@ -13,7 +13,7 @@ pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
     let socket = setup.folder.join("bird.ctl");
     let mut command = Command::new(PROGRAM);
     command.arg("-f").arg("-c").arg(config).arg("-s").arg(&socket);
-    Ok(vec![Daemon { command, socket: Some(socket), orders: Vec::new() }])
+    Ok(vec![Daemon { command, socket: Some(socket), startup_commands: Vec::new() }])
 }
 
 /// Returns BIRD's configuration. BIRD is passive: the nodes open the sessions. Two defaults are overridden: BIRD would refuse

@@ -22,7 +22,7 @@ pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
         // Disable the CLI: its named pipes are shared by the whole machine, not private to this router.
         ("exabgp_api_cli", "false"),
     ]);
-    Ok(vec![Daemon { command, socket: None, orders: Vec::new() }])
+    Ok(vec![Daemon { command, socket: None, startup_commands: Vec::new() }])
 }
 
 /// Returns ExaBGP's configuration. ExaBGP is passive: the nodes open the sessions. Each node must be listed by address, so

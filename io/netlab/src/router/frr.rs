@@ -35,7 +35,7 @@ fn daemon(setup: &Setup<'_>, program: &str, name: &str, config: &str, socket: &s
     command.arg("-f").arg(config).arg("-i").arg(setup.folder.join(format!("{name}.pid")));
     command.arg("-z").arg(setup.folder.join("zserv.api")).arg("--vty_socket").arg(setup.folder);
     command.args(["-A", "127.0.0.1", "--log", "stdout"]);
-    Ok(Daemon { command, socket: Some(setup.folder.join(socket)), orders: Vec::new() })
+    Ok(Daemon { command, socket: Some(setup.folder.join(socket)), startup_commands: Vec::new() })
 }
 
 /// Returns bgpd's configuration. As with BIRD, each session carries only the routes of its own address family.

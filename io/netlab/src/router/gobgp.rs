@@ -18,13 +18,13 @@ pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
     let mut command = Command::new(PROGRAM);
     command.arg("-f").arg(config).args(["--pprof-disable", "--log-plain", "--api-hosts", &place]);
     // GoBGP's configuration file cannot contain routes, so they are added with the client.
-    let orders = setup.router.networks.iter().map(|own| {
+    let startup_commands = setup.router.networks.iter().map(|own| {
         let mut order = Command::new(CLIENT);
         order.args(["--target", &place, "global", "rib", "add"]);
         order.args([own.network().to_string(), "-a".into(), own.family().to_string()]);
         order
     });
-    Ok(vec![Daemon { command, orders: orders.collect(), socket: Some(socket) }])
+    Ok(vec![Daemon { command, startup_commands: startup_commands.collect(), socket: Some(socket) }])
 }
 
 /// Returns GoBGP's configuration. By default, each session carries only the routes of its own address family.

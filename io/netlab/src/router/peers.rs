@@ -9,7 +9,7 @@ use tartan_api::verb::{Applied, BgpPeerRow};
 use tartan_objects::network::{Bgp, BgpRouter, ClusterNetwork};
 use tartan_objects::object::{Object, ObjectKind};
 
-use super::{ANSWER, Router};
+use super::{RESPONSE_TIMEOUT, Router};
 use crate::error::{Unreachable, Usage};
 use crate::names::LabName;
 use crate::{agent, process, state};
@@ -17,7 +17,7 @@ use crate::{agent, process, state};
 /// Name of the ClusterNetwork that the lab adds its routers to.
 const NETWORK: &str = "default";
 /// Maximum time for the BGP sessions to come up. Routers wait several seconds between connection attempts.
-const SESSIONS: Duration = Duration::from_secs(30);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fetches the lab's ClusterNetwork from an agent.
 pub(super) fn network(lab: &LabName) -> Result<ClusterNetwork> {
@@ -40,7 +40,7 @@ pub(crate) fn ask_first<T: serde::de::DeserializeOwned>(lab: &LabName, request: 
     let state = state::load(lab)?;
     let first =
         state.running().next().with_context(|| Unreachable(format!("lab {lab}: no agent is running")))?;
-    agent::ask(lab, &first.name, request, ANSWER)
+    agent::ask(lab, &first.name, request, RESPONSE_TIMEOUT)
 }
 
 /// Applies `change` to the list of routers that the nodes peer with.
@@ -61,7 +61,7 @@ pub(super) fn wait_for_sessions(lab: &LabName, router: &Router) -> Result<()> {
     let missing = || {
         let mut nodes = state.running().filter(|node| link(node.index) == link(router.index));
         nodes.find_map(|node| {
-            let peers = agent::ask::<Vec<BgpPeerRow>>(lab, &node.name, &Request::BgpPeers, ANSWER);
+            let peers = agent::ask::<Vec<BgpPeerRow>>(lab, &node.name, &Request::BgpPeers, RESPONSE_TIMEOUT);
             let peers = peers.unwrap_or_default();
             let peer = |address: &IpAddr| peers.iter().find(|peer| peer.address == *address);
             let is_up = |peer: &BgpPeerRow| peer.state == "Established" && peer.received > 0;
@@ -70,10 +70,10 @@ pub(super) fn wait_for_sessions(lab: &LabName, router: &Router) -> Result<()> {
             Some(format!("node {}: {address}: {error}", node.name))
         })
     };
-    if process::wait_until(SESSIONS, || missing().is_none()) {
+    if process::wait_until(SESSION_TIMEOUT, || missing().is_none()) {
         return Ok(());
     }
     let reason = missing().unwrap_or_default();
-    let error = anyhow!("no session after {} s: {reason}", SESSIONS.as_secs());
+    let error = anyhow!("no session after {} s: {reason}", SESSION_TIMEOUT.as_secs());
     Err(agent::with_log(lab, &router.name, &error))
 }

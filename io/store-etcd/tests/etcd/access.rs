@@ -9,7 +9,7 @@ use crate::server::Cluster;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tartan_store::{Store, StoreError};
 use tartan_store_etcd::EtcdFiles;
-use tartan_testkit::store_suite::PATIENCE;
+use tartan_testkit::store_suite::WAIT_TIMEOUT;
 use tartan_testkit::store_suite::put;
 use tartan_testkit::wait_until;
 
@@ -66,7 +66,7 @@ fn text(path: &std::path::Path) -> String {
 fn refused(cluster: &Cluster, files: &EtcdFiles, word: &str) -> String {
     let store = cluster.open_by(files);
     let mut told = String::new();
-    wait_until(word, PATIENCE, || {
+    wait_until(word, WAIT_TIMEOUT, || {
         let error = store.list("").unwrap_err();
         assert!(matches!(error, StoreError::Unavailable { .. }));
         told = std::error::Error::source(&error).unwrap().to_string();
@@ -77,7 +77,7 @@ fn refused(cluster: &Cluster, files: &EtcdFiles, word: &str) -> String {
 
 fn serves(cluster: &Cluster, files: &EtcdFiles) {
     let store = cluster.open_by(files);
-    wait_until("etcd serves", PATIENCE, || store.list("").is_ok());
+    wait_until("etcd serves", WAIT_TIMEOUT, || store.list("").is_ok());
     let revision = put(&store, "a", "1");
     assert_eq!(store.get("a").unwrap().unwrap().revision, revision);
     assert!(store.watch("", revision).unwrap().changes().is_ok());
@@ -106,7 +106,7 @@ fn a_ca_alone_encrypts_and_another_ca_or_name_is_refused() {
 }
 
 #[test]
-fn a_client_certificate_is_shown_and_its_absence_told() {
+fn client_certificate_is_sent_and_a_missing_one_is_reported() {
     let authority = Authority::new();
     let ca = text(&authority.ca());
     let cluster = secure(&authority, "127.0.0.1", &["--client-cert-auth", "--trusted-ca-file", &ca]);
@@ -145,7 +145,7 @@ fn a_renewed_certificate_is_used_without_a_restart() {
     fs::copy(new_cert, cert).unwrap();
     assert!(store.list("").is_err(), "the old key does not match the new certificate");
     fs::copy(new_key, key).unwrap();
-    wait_until("the new certificate is accepted", PATIENCE, || store.list("").is_ok());
+    wait_until("the new certificate is accepted", WAIT_TIMEOUT, || store.list("").is_ok());
 }
 
 #[test]
@@ -186,10 +186,10 @@ fn a_user_with_a_password_and_only_the_rights_it_needs() {
     let mut cluster = cluster;
     cluster.stop(0);
     cluster.start_all();
-    wait_until("etcd serves again", PATIENCE, || store.get("b").is_ok());
+    wait_until("etcd serves again", WAIT_TIMEOUT, || store.get("b").is_ok());
     // A client with credentials keeps working when authentication is disabled.
     root(&cluster, &["auth", "disable"]);
-    wait_until("etcd serves without authentication", PATIENCE, || store.get("b").is_ok());
+    wait_until("etcd serves without authentication", WAIT_TIMEOUT, || store.get("b").is_ok());
     let login = EtcdFiles {
         user: Some("tartan".into()),
         password: Some(cluster.folder.path().join("hush")),
@@ -200,7 +200,7 @@ fn a_user_with_a_password_and_only_the_rights_it_needs() {
 
 /// Follows the recommended order: create the users, give the clients their passwords, then enable authentication.
 #[test]
-fn authentication_is_switched_on_under_clients_that_run() {
+fn authentication_can_be_enabled_while_clients_run() {
     let cluster = Cluster::start(1);
     for args in [
         &["user", "add", "root:rootpw"][..],
@@ -229,7 +229,7 @@ fn authentication_is_switched_on_under_clients_that_run() {
     root(&cluster, &["user", "grant-role", "tartan", "tartan"]);
     assert!(store.get("b").is_err());
     fs::write(cluster.folder.path().join("hush"), "renewed\n").unwrap();
-    wait_until("the client logs in again", PATIENCE, || store.get("b").is_ok());
+    wait_until("the client logs in again", WAIT_TIMEOUT, || store.get("b").is_ok());
 }
 
 fn root(cluster: &Cluster, args: &[&str]) {

@@ -4,13 +4,13 @@ use std::fs;
 
 use crate::server::Cluster;
 use tartan_store::{History, Store, StoreError};
-use tartan_testkit::store_suite::PATIENCE;
+use tartan_testkit::store_suite::WAIT_TIMEOUT;
 use tartan_testkit::store_suite::put;
 use tartan_testkit::wait_until;
 
 fn history(store: &dyn Store) -> History {
     let mut found = None;
-    wait_until("listing succeeds", PATIENCE, || {
+    wait_until("listing succeeds", WAIT_TIMEOUT, || {
         found = store.list("").ok();
         found.is_some()
     });
@@ -18,7 +18,7 @@ fn history(store: &dyn Store) -> History {
 }
 
 #[test]
-fn a_restart_and_other_clients_are_the_same_history() {
+fn restart_and_other_clients_keep_the_history() {
     let mut cluster = Cluster::start(1);
     let (store, other) = (cluster.open(), cluster.open());
     put(&store, "a", "1");
@@ -33,7 +33,7 @@ fn a_restart_and_other_clients_are_the_same_history() {
 
 /// A cluster that is recreated with the same flags has the same cluster ID, so only the marker reveals the wipe.
 #[test]
-fn a_wiped_store_is_another_and_its_watches_end() {
+fn wipe_changes_the_store_id_and_ends_watches() {
     let mut cluster = Cluster::start(1);
     let store = cluster.open();
     for count in 0..20 {
@@ -46,18 +46,18 @@ fn a_wiped_store_is_another_and_its_watches_end() {
     cluster.start_all();
     // Another agent connects first, and pushes the revision past the old one.
     let other = cluster.open();
-    wait_until("etcd serves", PATIENCE, || other.list("").is_ok());
+    wait_until("etcd serves", WAIT_TIMEOUT, || other.list("").is_ok());
     for count in 0..40 {
         put(&other, "b", &count.to_string());
     }
-    wait_until("the watch ends", PATIENCE, || matches!(watch.changes(), Err(StoreError::Compacted)));
+    wait_until("the watch ends", WAIT_TIMEOUT, || matches!(watch.changes(), Err(StoreError::Compacted)));
     let after = history(&store);
     assert_ne!(after.store, before.store);
     assert_eq!(history(&store), after, "the new history is stable");
 }
 
 #[test]
-fn what_is_restored_from_a_snapshot_is_the_same_store_in_another_history() {
+fn snapshot_restore_keeps_the_store_id_and_changes_the_epoch() {
     let mut cluster = Cluster::start(1);
     let store = cluster.open();
     put(&store, "a", "1");
@@ -70,7 +70,7 @@ fn what_is_restored_from_a_snapshot_is_the_same_store_in_another_history() {
     fs::remove_dir_all(cluster.data(0)).unwrap();
     cluster.restore(&snapshot);
     cluster.start_all();
-    wait_until("the watch ends", PATIENCE, || matches!(watch.changes(), Err(StoreError::Compacted)));
+    wait_until("the watch ends", WAIT_TIMEOUT, || matches!(watch.changes(), Err(StoreError::Compacted)));
     let after = history(&store);
     assert_eq!(after.store, before.store);
     assert_ne!(after.epoch, before.epoch);
@@ -78,7 +78,7 @@ fn what_is_restored_from_a_snapshot_is_the_same_store_in_another_history() {
 }
 
 #[test]
-fn that_somebody_deletes_everything_of_ours_is_a_wipe_and_not_a_deletion_of_each() {
+fn deleting_the_whole_prefix_is_reported_as_a_wipe() {
     let cluster = Cluster::start(1);
     let store = cluster.open();
     put(&store, "a", "1");
@@ -86,7 +86,7 @@ fn that_somebody_deletes_everything_of_ours_is_a_wipe_and_not_a_deletion_of_each
     let mut watch = store.watch("", store.list("").unwrap().revision).unwrap();
     assert_eq!(watch.changes().unwrap(), []);
     cluster.ctl(&["del", "/tartan/", "--prefix"]);
-    wait_until("the watch ends", PATIENCE, || match watch.changes() {
+    wait_until("the watch ends", WAIT_TIMEOUT, || match watch.changes() {
         Err(StoreError::Compacted) => true,
         Ok(changes) => {
             assert_eq!(changes, []);
@@ -98,7 +98,7 @@ fn that_somebody_deletes_everything_of_ours_is_a_wipe_and_not_a_deletion_of_each
 }
 
 #[test]
-fn what_a_later_release_wrote_or_somebody_spoilt_is_let_be() {
+fn newer_or_corrupt_marker_prevents_writes() {
     for (text, told) in
         [(r#"{"format":2,"id":"x"}"#, "has format 2, this release supports 1"), ("x", "in etcd is invalid")]
     {

@@ -13,7 +13,7 @@ fn etcd_leases(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn a_name_has_one_lease_of_etcds_whoever_takes_it_and_none_when_released() {
+fn name_uses_one_etcd_lease_and_none_after_release() {
     let cluster = Cluster::start(1);
     let (one, other) = (cluster.open(), cluster.open());
     for _ in 0..3 {
@@ -39,7 +39,7 @@ fn a_name_has_one_lease_of_etcds_whoever_takes_it_and_none_when_released() {
 }
 
 #[test]
-fn a_lease_that_somebody_revokes_is_taken_again() {
+fn revoked_lease_is_reacquired_on_renewal() {
     let cluster = Cluster::start(1);
     let store = cluster.open();
     store.take_lease("n1", "id-1", LONG, false).unwrap();
@@ -51,7 +51,7 @@ fn a_lease_that_somebody_revokes_is_taken_again() {
 }
 
 #[test]
-fn a_lease_that_etcd_prolongs_is_reported_with_its_real_term() {
+fn lease_reports_the_ttl_that_etcd_granted() {
     // etcd grants at least one and a half election timeouts.
     let flags = ["--election-timeout", "2000"].map(String::from);
     let mut cluster = Cluster::new(1, &flags, false);

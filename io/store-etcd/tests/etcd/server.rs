@@ -11,8 +11,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tartan_store::Store;
 use tartan_store_etcd::{Etcd, EtcdFiles, EtcdUrl};
-use tartan_testkit::store_suite::PATIENCE;
 use tartan_testkit::store_suite::Shared;
+use tartan_testkit::store_suite::WAIT_TIMEOUT;
 use tartan_testkit::wait_until;
 
 /// A local etcd cluster for one test.
@@ -40,7 +40,7 @@ impl Cluster {
         cluster.start_all();
         // etcd accepts connections before it has elected a leader.
         let store = cluster.open();
-        wait_until("etcd serves", PATIENCE, || store.list("").is_ok());
+        wait_until("etcd serves", WAIT_TIMEOUT, || store.list("").is_ok());
         cluster
     }
 
@@ -63,7 +63,9 @@ impl Cluster {
             self.start_one(number);
         }
         for member in &self.members {
-            wait_until("etcd listens", PATIENCE, || TcpStream::connect(("127.0.0.1", member.port)).is_ok());
+            wait_until("etcd listens", WAIT_TIMEOUT, || {
+                TcpStream::connect(("127.0.0.1", member.port)).is_ok()
+            });
         }
     }
 

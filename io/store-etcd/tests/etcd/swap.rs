@@ -7,7 +7,7 @@ use tartan_store::Store;
 use tartan_testkit::store_suite::put;
 
 #[test]
-fn keys_of_others_and_such_as_we_would_not_write_are_passed_over() {
+fn foreign_and_invalid_keys_are_skipped() {
     let cluster = Cluster::start(1);
     let store = cluster.open();
     assert_eq!(store.kind(), "etcd");

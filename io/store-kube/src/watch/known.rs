@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::value::RawValue;
 
 /// If at least one in this many known objects disappears at once, the server must confirm the deletions.
-const MUCH: usize = 10;
+const MASS_DELETION_DIVISOR: usize = 10;
 
 /// The resource version of an object or list, an increasing number (Kubernetes API concepts, "Resource versions"). 0 stands for
 /// a non-numeric version, which extension API servers may use, and is never compared.
@@ -66,8 +66,8 @@ impl Known {
     }
 
     /// Returns true if `gone` objects are so large a share of the known objects that the server must confirm their deletion.
-    pub(super) fn is_much(&self, gone: usize) -> bool {
-        gone > 0 && gone * MUCH >= self.versions.len()
+    pub(super) fn is_mass_deletion(&self, gone: usize) -> bool {
+        gone > 0 && gone * MASS_DELETION_DIVISOR >= self.versions.len()
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_tells_what_is_missing_and_whether_that_is_much() {
+    fn finds_missing_objects_and_detects_mass_deletion() {
         let mut known = Known::default();
         for number in 1..=30 {
             known.put(&format!("n{number}"), number);
@@ -93,7 +93,7 @@ mod tests {
         let listed = (4..=30).map(|number| format!("n{number}").into()).collect();
         let missing = known.missing(&listed);
         assert_eq!(missing.iter().map(AsRef::as_ref).collect::<Vec<&str>>(), ["n1", "n2", "n3"]);
-        assert!(known.is_much(3) && !known.is_much(2) && !known.is_much(0));
+        assert!(known.is_mass_deletion(3) && !known.is_mass_deletion(2) && !known.is_mass_deletion(0));
         assert!(known.remove("n1") && !known.remove("n1"));
         assert_eq!(known.count(), 29);
     }

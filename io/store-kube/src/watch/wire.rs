@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_cut_into_lines_wherever_its_parts_end() {
+    fn response_is_split_into_complete_lines() {
         let runtime = tartan_threads::Runtime::start("lines").unwrap();
         let lines = runtime.wait(async {
             let mut lines = Lines::new(Body::from(b"one\n\ntwo\nthr".to_vec()));

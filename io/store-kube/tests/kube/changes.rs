@@ -1,11 +1,11 @@
 //! Tests of watches against a healthy API server.
 
-use crate::place::{config_maps, everywhere};
+use crate::place::{config_maps, on_each_cluster};
 
 /// Kubernetes 1.20 has no streaming lists, so the list arrives in pages of 500 objects.
 #[test]
-fn more_objects_than_a_page_has_are_all_reported() {
-    everywhere("pages", |place| {
+fn list_longer_than_one_page_is_fully_reported() {
+    on_each_cluster("pages", |place| {
         (0..520).for_each(|number| place.apply(&format!("p{number}"), "1"));
         let all = place.watch().synced();
         assert_eq!(all.iter().filter(|it| it.starts_with('p')).count(), 520);
@@ -14,7 +14,7 @@ fn more_objects_than_a_page_has_are_all_reported() {
 
 #[test]
 fn everything_is_reported_and_then_every_change() {
-    everywhere("changes", |place| {
+    on_each_cluster("changes", |place| {
         place.apply("a", "1");
         place.apply("b", "1");
         let mut seen = place.watch();

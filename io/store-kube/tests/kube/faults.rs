@@ -33,9 +33,9 @@ fn server(names: &[&str]) -> Server {
 }
 
 #[test]
-fn a_server_that_does_not_list_within_watches_is_asked_for_pages() {
+fn falls_back_to_pages_without_streaming_lists() {
     let server = Server::start();
-    server.list_apart();
+    server.reject_streaming_lists();
     // Create more objects than fit on one page.
     (0..700).for_each(|number| put(&server, &format!("a{number}"), "1"));
     server.expire_pages(1);
@@ -47,7 +47,7 @@ fn a_server_that_does_not_list_within_watches_is_asked_for_pages() {
 }
 
 #[test]
-fn a_server_that_ends_streamed_lists_with_an_error_is_asked_for_pages() {
+fn falls_back_to_pages_when_streaming_list_fails() {
     let server = server(&["a"]);
     server.fail_streams();
     let (_client, mut seen) = start(&server);
@@ -58,7 +58,7 @@ fn a_server_that_ends_streamed_lists_with_an_error_is_asked_for_pages() {
 }
 
 #[test]
-fn copies_of_stored_objects_go_while_their_extension_server_is_down() {
+fn copies_of_stored_objects_are_dropped_while_extension_server_is_down() {
     let (served, storage) = ("/apis/projectcalico.org/v3", "/apis/crd.projectcalico.org/v1");
     let server = Server::start();
     server.set_calico_server(true);
@@ -79,7 +79,7 @@ fn copies_of_stored_objects_go_while_their_extension_server_is_down() {
 }
 
 #[test]
-fn a_kind_is_not_taken_for_empty_while_the_api_server_itself_is_unavailable() {
+fn kind_is_not_reported_empty_while_api_server_is_unavailable() {
     let served = "/apis/projectcalico.org/v3";
     let server = Server::start();
     server.set_calico_server(false);
@@ -91,7 +91,7 @@ fn a_kind_is_not_taken_for_empty_while_the_api_server_itself_is_unavailable() {
 }
 
 #[test]
-fn a_watch_that_ends_goes_on_from_where_it_was() {
+fn ended_watch_resumes_from_last_version() {
     let server = server(&["a"]);
     let (_client, mut seen) = start(&server);
     seen.synced();
@@ -103,7 +103,7 @@ fn a_watch_that_ends_goes_on_from_where_it_was() {
 }
 
 #[test]
-fn after_an_outage_a_new_list_tells_what_was_deleted_meanwhile() {
+fn relist_after_outage_reports_missed_deletions() {
     let server = server(&["a", "b", "c"]);
     let (client, mut seen) = start(&server);
     seen.synced();
@@ -125,7 +125,7 @@ fn after_an_outage_a_new_list_tells_what_was_deleted_meanwhile() {
 }
 
 #[test]
-fn a_list_that_is_cut_off_takes_nothing_away() {
+fn truncated_list_deletes_nothing() {
     let server = server(&["a", "b", "c"]);
     let (_client, mut seen) = start(&server);
     seen.synced();
@@ -136,7 +136,7 @@ fn a_list_that_is_cut_off_takes_nothing_away() {
     server.compact();
     server.come_back();
     seen.stays(Duration::from_secs(3));
-    server.mend_lists();
+    server.clear_list_faults();
     seen.until(|seen| seen.is_synced && seen.all() == ["a=1", "b=1"]);
 }
 
@@ -150,7 +150,7 @@ fn force_list(server: &Server, seen: &mut Seen) {
 }
 
 #[test]
-fn an_empty_list_takes_nothing_away() {
+fn wrongly_empty_list_deletes_nothing() {
     for resource in [config_maps(), config_maps().with_field("metadata.namespace", "shop")] {
         let server = server(&["a", "b", "c"]);
         let client = KubeClient::open(&KubeConfig::File(server.kubeconfig())).unwrap();
@@ -160,13 +160,13 @@ fn an_empty_list_takes_nothing_away() {
         force_list(&server, &mut seen);
         seen.until(|seen| seen.failures.iter().any(|why| why.contains("3 of 3 configmaps have disappeared")));
         seen.stays(Duration::from_secs(1));
-        server.mend_lists();
+        server.clear_list_faults();
         seen.until(|seen| seen.is_synced && seen.all() == ["a=1", "b=1", "c=1", "new=1"]);
     }
 }
 
 #[test]
-fn an_empty_list_does_not_take_away_what_has_changed_since() {
+fn wrongly_empty_list_does_not_delete_changed_object() {
     let server = server(&["a"]);
     let client = KubeClient::open(&KubeConfig::File(server.kubeconfig())).unwrap();
     let mut seen = Seen::start(&client, config_maps().with_field("metadata.namespace", "shop"));
@@ -178,13 +178,13 @@ fn an_empty_list_does_not_take_away_what_has_changed_since() {
     server.compact();
     server.come_back();
     seen.until(|seen| seen.failures.iter().any(|why| why.contains("1 of 1 configmaps have disappeared")));
-    server.mend_lists();
+    server.clear_list_faults();
     seen.until(|seen| seen.is_synced && seen.all() == ["a=2"]);
 }
 
 /// The object may have lost its label, or have been recreated under the same name, like a pod that moved to another node.
 #[test]
-fn an_object_that_a_selector_does_not_choose_any_more_goes() {
+fn object_that_stops_matching_selector_is_deleted() {
     for resource in [config_maps().with_label("app", "web"), config_maps().with_field("data.text", "1")] {
         let server = Server::start();
         let make = |app: &str, text: &str| {
@@ -206,7 +206,7 @@ fn an_object_that_a_selector_does_not_choose_any_more_goes() {
 }
 
 #[test]
-fn an_older_list_takes_nothing_away_and_brings_nothing_back() {
+fn stale_list_neither_deletes_nor_restores_objects() {
     let server = server(&["a", "b", "c"]);
     server.keep_old_lists();
     let (_client, mut seen) = start(&server);
@@ -217,12 +217,12 @@ fn an_older_list_takes_nothing_away_and_brings_nothing_back() {
     force_list(&server, &mut seen);
     seen.until(|seen| seen.failures.iter().any(|why| why.contains("went back to resourceVersion")));
     seen.stays(Duration::from_secs(2));
-    server.mend_lists();
+    server.clear_list_faults();
     seen.until(|seen| seen.is_synced && seen.all() == ["b=1", "c=1", "d=1", "new=1"]);
 }
 
 #[test]
-fn another_cluster_takes_nothing_away() {
+fn list_from_another_cluster_deletes_nothing() {
     let server = server(&["a", "b"]);
     let (_client, mut seen) = start(&server);
     seen.synced();
@@ -236,7 +236,7 @@ fn another_cluster_takes_nothing_away() {
 }
 
 #[test]
-fn a_server_that_wants_to_be_left_alone_is() {
+fn retry_after_is_respected() {
     let server = server(&["a"]);
     server.refuse(&[(500, 0), (500, 0), (429, 2)]);
     let begin = Instant::now();
@@ -286,7 +286,7 @@ fn objects_whose_kind_is_deleted_stay_in_force() {
 
 /// The CRD can be replaced so quickly that the watch never sees the kind missing.
 #[test]
-fn objects_whose_definition_is_replaced_are_to_be_written_again_and_stay_in_force() {
+fn objects_of_replaced_crd_are_reported_lost_and_kept() {
     const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1";
     let server = Server::start();
     server.define(DEFINITIONS, "customresourcedefinitions");
@@ -309,7 +309,7 @@ fn objects_whose_definition_is_replaced_are_to_be_written_again_and_stay_in_forc
 }
 
 #[test]
-fn an_empty_list_of_a_kind_that_was_away_hides_no_change() {
+fn empty_list_after_missing_kind_hides_no_change() {
     let server = Server::start();
     server.define(API, "things");
     let path = format!("{API}/things/a");
@@ -325,7 +325,7 @@ fn an_empty_list_of_a_kind_that_was_away_hides_no_change() {
     server.refuse(&[(404, 0); 3]);
     server.come_back();
     seen.until(|seen| seen.failures.iter().any(|why| why.contains("1 of 1 things have disappeared")));
-    server.mend_lists();
+    server.clear_list_faults();
     seen.until(|seen| seen.is_synced && seen.all() == ["a=2"]);
 }
 
@@ -344,7 +344,7 @@ fn where_an_optional_kind_is_missing_there_are_no_objects_until_it_is_defined() 
 }
 
 #[test]
-fn missing_kinds_of_an_api_are_looked_for_together() {
+fn missing_kinds_share_discovery_requests() {
     let server = Server::start();
     let client = KubeClient::open(&KubeConfig::File(server.kubeconfig())).unwrap();
     let kinds = ["things", "b", "c", "d", "e", "f", "g", "h", "i", "j"];

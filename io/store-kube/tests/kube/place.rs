@@ -11,9 +11,9 @@ use tartan_store_kube::{Event, KubeClient, KubeConfig, Resource};
 use tartan_testkit::api_server::Server;
 
 /// Environment variable with the kubeconfig path of a real cluster. Tests create their own namespaces in that cluster.
-const REAL: &str = "TARTAN_TEST_KUBECONFIG";
+const KUBECONFIG_VARIABLE: &str = "TARTAN_TEST_KUBECONFIG";
 /// Maximum time that a test waits for a condition.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster with a namespace for one test.
 pub(crate) struct Place {
@@ -23,11 +23,11 @@ pub(crate) struct Place {
 }
 
 /// Runs a test against a fake API server, and also against a real cluster if one is configured.
-pub(crate) fn everywhere(name: &str, test: impl Fn(&Place)) {
+pub(crate) fn on_each_cluster(name: &str, test: impl Fn(&Place)) {
     let server = Server::start();
     let config = server.kubeconfig();
     test(&Place::new(name, config, Some(server)));
-    if let Some(config) = std::env::var_os(REAL) {
+    if let Some(config) = std::env::var_os(KUBECONFIG_VARIABLE) {
         test(&Place::new(name, config.into(), None));
     }
 }
@@ -112,7 +112,7 @@ impl Seen {
     /// Processes events until `is_right` returns true. Panics on timeout.
     #[track_caller]
     pub(crate) fn until(&mut self, is_right: impl Fn(&Seen) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !is_right(self) {
             let is_late = Instant::now() > deadline;
             assert!(!is_late, "{:?} {:?} {}", self.texts, self.failures, self.is_synced);

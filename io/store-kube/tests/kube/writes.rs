@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 use tartan_store_kube::Resource;
 
-use crate::place::{config_maps, everywhere};
+use crate::place::{config_maps, on_each_cluster};
 
 #[test]
 fn an_object_is_created_once_applied_read_and_deleted() {
-    everywhere("writes", |place| {
+    on_each_cluster("writes", |place| {
         let name = place.name("a");
         let (namespace, _) = name.split_once('/').unwrap();
         let metadata = json!({"name": "a", "namespace": namespace});
@@ -29,8 +29,8 @@ fn an_object_is_created_once_applied_read_and_deleted() {
 }
 
 #[test]
-fn a_list_is_whole_and_one_of_an_unknown_kind_is_empty() {
-    everywhere("lists", |place| {
+fn list_is_complete_and_unknown_kind_lists_as_empty() {
+    on_each_cluster("lists", |place| {
         (0..7).for_each(|number| place.apply(&format!("a{number}"), "x"));
         let (namespace, _) =
             place.name("").split_once('/').map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap();
@@ -43,8 +43,8 @@ fn a_list_is_whole_and_one_of_an_unknown_kind_is_empty() {
 }
 
 #[test]
-fn an_error_says_what_the_server_says() {
-    everywhere("errors", |place| {
+fn error_carries_the_status_code_of_the_server() {
+    on_each_cluster("errors", |place| {
         let wrong = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}});
         let nowhere = Resource::custom("/apis/nothing.example/v1", "things");
         let error = place.client.apply(&nowhere, "a", &wrong).unwrap_err();

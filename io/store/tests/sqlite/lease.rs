@@ -22,7 +22,7 @@ fn a_reboot_ends_every_lease() {
 }
 
 #[test]
-fn leases_are_no_entries_and_make_no_revision() {
+fn leases_do_not_create_revisions() {
     let place = Place::new();
     let store = place.open();
     let before = put(&store, "a", "");
@@ -40,9 +40,9 @@ fn clock() -> io::Result<Duration> {
 }
 
 #[test]
-fn a_lease_goes_by_the_clock_that_was_handed_in_however_it_jumps() {
+fn lease_follows_injected_clock_across_jumps() {
     let place = Place::new();
-    let open = || Sqlite::open_by(&place.file, clock).unwrap();
+    let open = || Sqlite::open_with_clock(&place.file, clock).unwrap();
     let (one, other) = (open(), open());
     one.take_lease("n1", "id-1", LONG, false).unwrap();
     // Simulate a suspend of one hour. The lease expires, and the first holder to renew or take it wins.

@@ -15,10 +15,10 @@ fn log_size(place: &Place) -> u64 {
 }
 
 #[test]
-fn a_log_that_is_left_alone_grows_until_another_moves_it() {
+fn log_grows_until_another_connection_checkpoints() {
     let place = Place::new();
     let (writer, mover) = (place.open(), place.open());
-    writer.leave_log().unwrap();
+    writer.disable_auto_checkpoint().unwrap();
     let value = "x".repeat(10_000);
     for n in 0..800 {
         put(&writer, &format!("k{n}"), &value);
@@ -34,10 +34,10 @@ fn a_log_that_is_left_alone_grows_until_another_moves_it() {
 }
 
 #[test]
-fn nobody_is_kept_from_writing_or_loses_anything_while_the_log_is_moved() {
+fn checkpoints_do_not_fail_or_lose_concurrent_writes() {
     let place = Place::new();
     let (writer, mover) = (place.open(), place.open());
-    writer.leave_log().unwrap();
+    writer.disable_auto_checkpoint().unwrap();
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {

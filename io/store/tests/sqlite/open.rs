@@ -20,7 +20,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn a_new_file_and_its_folder_are_for_us_alone() {
+fn new_file_and_directory_are_owner_only() {
     let mut place = Place::new();
     let folder = place.folder.path().join("var/lib");
     place.file = folder.join("tartan.db");
@@ -34,7 +34,7 @@ fn a_new_file_and_its_folder_are_for_us_alone() {
 }
 
 #[test]
-fn a_file_with_much_in_it_opens_again() {
+fn large_file_can_be_reopened() {
     let place = Place::new();
     let store = place.open();
     for key in 0..20 {
@@ -135,7 +135,7 @@ fn a_newer_schema_is_refused() {
 }
 
 #[test]
-fn a_network_filesystem_is_refused_in_these_words() {
+fn network_filesystem_error_has_expected_message() {
     // Mounting a network filesystem needs a server, so only the message is tested here. Detection has a unit test in
     // `src/open.rs`.
     let error = OpenError::NetworkFilesystem { path: "/net/tartan.db".into(), filesystem: "NFS" };
@@ -146,7 +146,7 @@ fn a_network_filesystem_is_refused_in_these_words() {
 }
 
 #[test]
-fn what_may_not_be_written_is_refused() {
+fn unwritable_path_is_refused() {
     let place = Place::new();
     drop(place.open());
     let nobody = Uid::from_raw(65534);
@@ -183,7 +183,7 @@ fn what_may_not_be_written_is_refused() {
 }
 
 #[test]
-fn a_file_where_the_folder_should_be_is_told_with_its_cause() {
+fn file_in_place_of_directory_is_a_system_error() {
     let place = Place::new();
     fs::write(&place.file, "").unwrap();
     let error = refusal(&place.file.join("tartan.db"));

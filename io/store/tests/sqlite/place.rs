@@ -25,7 +25,7 @@ impl Place {
     }
 
     /// Returns the directory that holds the watchers' notification sockets.
-    pub(crate) fn bells(&self) -> PathBuf {
+    pub(crate) fn watcher_directory(&self) -> PathBuf {
         self.folder.path().join("tartan.db.watch")
     }
 }

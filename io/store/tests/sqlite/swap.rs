@@ -5,7 +5,7 @@ use tartan_store::{Expect, History, Store, StoreError};
 use tartan_testkit::store_suite::{put, swap::put_if};
 
 #[test]
-fn a_file_is_one_history() {
+fn listing_has_the_default_history() {
     let place = Place::new();
     let store = place.open();
     assert_eq!(store.kind(), "sqlite");

@@ -9,10 +9,10 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::geteuid;
 use tartan_store::{Change, Expect, LOG_KEEP, Revision, Store, StoreError};
 use tartan_testkit::store_suite::watch::{keys, quiet_watch};
-use tartan_testkit::store_suite::{PATIENCE, put, woken};
+use tartan_testkit::store_suite::{WAIT_TIMEOUT, put, woken};
 
 #[test]
-fn what_nobody_looked_at_is_collapsed() {
+fn unread_changes_are_collapsed() {
     let place = Place::new();
     let (writer, reader) = (place.open(), place.open());
     let mut watch = quiet_watch(&reader);
@@ -26,45 +26,45 @@ fn what_nobody_looked_at_is_collapsed() {
 }
 
 #[test]
-fn watchers_that_never_look_do_not_keep_others_asleep() {
+fn stuck_watchers_do_not_block_notifications_to_others() {
     let place = Place::new();
     let (writer, reader) = (place.open(), place.open());
     let _stuck: Vec<_> = (0..30).map(|_| reader.watch("", Revision(0)).unwrap()).collect();
     let mut watch = quiet_watch(&reader);
     for count in 0..600 {
         put(&writer, "a", "");
-        assert!(woken(&*watch, PATIENCE), "write {count}");
+        assert!(woken(&*watch, WAIT_TIMEOUT), "write {count}");
         assert_eq!(watch.changes().unwrap().len(), 1);
     }
 }
 
 #[test]
-fn sockets_of_the_dead_are_swept_and_dropped_watches_leave_none() {
+fn sockets_of_dead_and_dropped_watches_are_removed() {
     let place = Place::new();
     let store = place.open();
     let watch = quiet_watch(&store);
-    drop(UnixDatagram::bind(place.bells().join("1.1")).unwrap());
-    assert_eq!(names(&place.bells()).len(), 2);
+    drop(UnixDatagram::bind(place.watcher_directory().join("1.1")).unwrap());
+    assert_eq!(names(&place.watcher_directory()).len(), 2);
     put(&store, "a", "");
-    assert_eq!(names(&place.bells()).len(), 1);
-    assert!(woken(&*watch, PATIENCE));
+    assert_eq!(names(&place.watcher_directory()).len(), 1);
+    assert!(woken(&*watch, WAIT_TIMEOUT));
     drop(watch);
-    assert!(names(&place.bells()).is_empty());
+    assert!(names(&place.watcher_directory()).is_empty());
     put(&store, "a", "");
 }
 
 #[test]
-fn deep_folders_have_watches_too() {
+fn watch_works_with_a_long_path() {
     let mut place = Place::new();
     place.file = place.folder.path().join("deep/".repeat(60)).join("tartan.db");
     let store = place.open();
     let watch = quiet_watch(&store);
     put(&store, "a", "");
-    assert!(woken(&*watch, PATIENCE));
+    assert!(woken(&*watch, WAIT_TIMEOUT));
 }
 
 #[test]
-fn all_names_of_one_file_wake_each_other() {
+fn write_through_symlink_wakes_watcher() {
     let mut place = Place::new();
     let reader = place.open();
     let watch = quiet_watch(&reader);
@@ -72,7 +72,7 @@ fn all_names_of_one_file_wake_each_other() {
     std::os::unix::fs::symlink(&place.file, &link).unwrap();
     place.file = link;
     put(&place.open(), "a", "");
-    assert!(woken(&*watch, PATIENCE));
+    assert!(woken(&*watch, WAIT_TIMEOUT));
 }
 
 #[test]
@@ -90,11 +90,11 @@ fn a_writer_in_another_network_namespace_wakes_us() {
             put(&place.open(), "a", "");
         });
     });
-    assert!(woken(&*watch, PATIENCE));
+    assert!(woken(&*watch, WAIT_TIMEOUT));
 }
 
 #[test]
-fn a_watch_behind_the_log_is_told_to_list_anew() {
+fn watch_behind_the_log_fails_as_compacted() {
     let place = Place::new();
     let store = place.open();
     let mut behind = store.watch("", Revision(0)).unwrap();

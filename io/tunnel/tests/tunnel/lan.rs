@@ -17,13 +17,13 @@ use tartan_kernel::netns;
 use tartan_model::{Cipher, Family, NodeId};
 
 /// Timeout for operations that should complete immediately.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const PORT: u16 = 8473;
 /// Number of node pairs that this process has created, used for unique namespace names.
 static PAIRS: AtomicU32 = AtomicU32::new(0);
 /// Read-locked while a child process runs. A child starts with copies of all descriptors of this process, which keeps other
 /// tests' ports in use.
-static PROGRAMS: RwLock<()> = RwLock::new(());
+static CHILD_PROCESS_LOCK: RwLock<()> = RwLock::new(());
 
 /// Two connected nodes. Dropping this value deletes their network namespaces.
 pub(crate) struct Lan {
@@ -95,7 +95,7 @@ impl Node {
         };
         let report = move |event| drop(sender.send(event));
         // Wait for the running child processes, so that none still holds the socket of the previous tunnel.
-        drop(PROGRAMS.write().unwrap());
+        drop(CHILD_PROCESS_LOCK.write().unwrap());
         self.tunnel = Some(self.inside(|| Tunnel::start(config, report)).unwrap());
         self.events = Some(events);
     }
@@ -140,7 +140,7 @@ impl Node {
 
     pub(crate) fn wait_for(&self, wanted: impl Fn(&Event) -> bool) {
         let events = self.events.as_ref().expect("the tunnel must be running");
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + WAIT_TIMEOUT;
         while !events.recv_timeout(end - Instant::now()).is_ok_and(|event| wanted(&event)) {
             assert!(Instant::now() < end, "no such event");
         }
@@ -153,7 +153,7 @@ impl Node {
 
     /// Runs `ip` in the node's namespace. On failure, returns its stderr.
     pub(crate) fn try_ip(&self, words: &str) -> Result<(), String> {
-        let _runs = PROGRAMS.read().unwrap();
+        let _runs = CHILD_PROCESS_LOCK.read().unwrap();
         let done = Command::new("ip").args(["-n", &self.name]).args(words.split(' ')).output().unwrap();
         if done.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&done.stderr).into_owned()) }
     }
@@ -164,7 +164,7 @@ impl Node {
 
     pub(crate) fn datagrams(&self, address: IpAddr) -> UdpSocket {
         let socket = self.inside(|| UdpSocket::bind((address, 0))).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         socket
     }
 }
@@ -197,9 +197,9 @@ pub(crate) fn transfer_to(
 ) -> Duration {
     let listener = to.inside(|| TcpListener::bind((address, 0))).unwrap();
     let target = listener.local_addr().unwrap();
-    let mut sender = from.inside(|| TcpStream::connect_timeout(&target, PATIENCE)).unwrap();
+    let mut sender = from.inside(|| TcpStream::connect_timeout(&target, WAIT_TIMEOUT)).unwrap();
     let (mut receiver, _) = listener.accept().unwrap();
-    receiver.set_read_timeout(Some(PATIENCE)).unwrap();
+    receiver.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     // 251 is prime, so the pattern does not line up with packet boundaries.
     let byte = |at: usize| (at % 251) as u8;
     let sending = thread::spawn(move || {

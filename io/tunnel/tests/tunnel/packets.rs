@@ -47,7 +47,7 @@ fn nodes_with_several_threads_talk_to_those_with_one() {
 }
 
 #[test]
-fn handshakes_pass_and_strangers_do_not() {
+fn handshakes_pass_and_unknown_senders_are_dropped() {
     let lan = Lan::new(Family::Ipv4, &Setup::default());
     let [one, two] = &lan.nodes;
     let hello = vec![tartan_handshake::FIRST_BYTE, 1, 2, 3];

@@ -31,7 +31,7 @@ fn longest_gap(sender: UdpSocket, receiver: &UdpSocket, time: Duration) -> Durat
 }
 
 #[test]
-fn packets_pass_half_a_second_after_the_end_of_an_agent_that_starts_again() {
+fn restart_interrupts_traffic_for_less_than_half_a_second() {
     let setup = Setup::default();
     let mut lan = Lan::new(Family::Ipv4, &setup);
     let [one, two] = &mut lan.nodes;
@@ -52,7 +52,7 @@ fn packets_pass_half_a_second_after_the_end_of_an_agent_that_starts_again() {
 }
 
 #[test]
-fn a_device_that_somebody_deletes_is_made_again() {
+fn deleted_device_is_recreated() {
     let lan = Lan::new(Family::Ipv4, &Setup::default());
     let [one, two] = &lan.nodes;
     one.ip("link delete tartan-sl");

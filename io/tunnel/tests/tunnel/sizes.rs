@@ -8,7 +8,7 @@ use tartan_model::Family;
 use crate::lan::{Lan, Setup, transfer};
 
 #[test]
-fn a_transfer_goes_on_when_large_datagrams_vanish() {
+fn transfer_survives_path_mtu_black_hole() {
     let lan = Lan::new(Family::Ipv4, &Setup::default());
     let [one, two] = &lan.nodes;
     // Make the kernel segment GSO batches before the link, as for a NIC without offloads. The other end then drops datagrams

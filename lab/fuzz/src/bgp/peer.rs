@@ -26,22 +26,22 @@ const MAX_PREFIXES: usize = 8;
 /// - The routes that the speaker has reported are the routes that its table selects.
 /// - The UPDATEs that the speaker sends to the listener are well-formed.
 /// - No peer exceeds its prefix limit.
-pub(super) struct Line {
+pub(super) struct SpeakerHarness {
     speaker: Speaker,
     now: Duration,
     /// The open connections, each with its peer's address.
     open: BTreeMap<ConnectionId, IpAddr>,
     next_id: u64,
     /// True if the speaker has requested a connection to the hostile peer.
-    is_asked: bool,
+    is_connect_requested: bool,
     /// The reported next hops of each prefix, with the peers that announce them.
     routes: BTreeMap<Cidr, BTreeSet<(IpAddr, IpAddr)>>,
     /// The error codes of the NOTIFICATION messages sent to the hostile peer.
-    pub(super) refusals: Vec<u8>,
+    pub(super) notification_codes: Vec<u8>,
 }
 
-impl Line {
-    pub(super) fn new(how: &Decoding) -> Line {
+impl SpeakerHarness {
+    pub(super) fn new(how: &Decoding) -> SpeakerHarness {
         let router_id = Ipv4Addr::new(1, 1, 1, 1);
         let config = SpeakerConfig {
             asn: OWN_AS,
@@ -54,14 +54,14 @@ impl Line {
             hold_time: 90,
             restart_time: 120,
         };
-        let mut line = Line {
+        let mut line = SpeakerHarness {
             speaker: Speaker::new(config, false, 1),
             now: Duration::ZERO,
             open: BTreeMap::new(),
             next_id: 0,
-            is_asked: false,
+            is_connect_requested: false,
             routes: BTreeMap::new(),
-            refusals: Vec::new(),
+            notification_codes: Vec::new(),
         };
         let own = ["10.0.0.0/16", "fd00::/16"].map(|prefix| (prefix.parse::<Cidr>().unwrap(), Vec::new()));
         line.speaker.set_own(own.into());
@@ -85,7 +85,7 @@ impl Line {
 
     /// Makes the hostile peer accept or refuse the speaker's pending connection attempt, if there is one.
     pub(super) fn answer(&mut self, is_taken: bool) {
-        if std::mem::take(&mut self.is_asked) {
+        if std::mem::take(&mut self.is_connect_requested) {
             if is_taken {
                 self.connect(PEER, SessionInput::Connected);
             } else {
@@ -95,7 +95,7 @@ impl Line {
     }
 
     /// Sends a valid OPEN and KEEPALIVE from the hostile peer.
-    pub(super) fn greet(&mut self, connection: ConnectionId, how: &Decoding) {
+    pub(super) fn open_session(&mut self, connection: ConnectionId, how: &Decoding) {
         let families = Family::ALL.map(|family| (family, true)).into();
         let capabilities = Capabilities {
             families: Family::ALL.into(),
@@ -107,10 +107,10 @@ impl Line {
             ..Capabilities::default()
         };
         let open = Open { asn: asn(how), hold_time: 90, router_id: Ipv4Addr::new(2, 2, 2, 2), capabilities };
-        self.say(connection, &greeting(&open));
+        self.send_from_peer(connection, &greeting(&open));
     }
 
-    pub(super) fn say(&mut self, connection: ConnectionId, bytes: &[u8]) {
+    pub(super) fn send_from_peer(&mut self, connection: ConnectionId, bytes: &[u8]) {
         self.handle(PEER, SessionInput::Received(connection, bytes));
     }
 
@@ -130,7 +130,11 @@ impl Line {
         self.now += Duration::from_secs(seconds as u64);
         self.speaker.tick(self.now);
         let deadline = self.speaker.deadline();
-        assert!(deadline.is_none_or(|at| at > self.now), "deadline {deadline:?} has already passed at {:?}", self.now);
+        assert!(
+            deadline.is_none_or(|at| at > self.now),
+            "deadline {deadline:?} has already passed at {:?}",
+            self.now
+        );
         self.check();
     }
 
@@ -159,7 +163,7 @@ impl Line {
             match output {
                 Output::Connect(peer) => {
                     assert_eq!(peer, PEER, "the speaker must not connect to the passive listener");
-                    self.is_asked = true;
+                    self.is_connect_requested = true;
                 }
                 Output::Send(connection, bytes) => {
                     let peer = *self.open.get(&connection).expect("an open connection");
@@ -187,7 +191,7 @@ impl Line {
         while !bytes.is_empty() {
             let frame = Frame::read(bytes).unwrap().expect("a whole message");
             match frame.message {
-                Message::Notification if peer == PEER => self.refusals.push(frame.body[0]),
+                Message::Notification if peer == PEER => self.notification_codes.push(frame.body[0]),
                 Message::Update if peer == LISTENER => {
                     let how = Decoding { four_byte_as: true, ..Decoding::default() };
                     assert_eq!(Update::decode(frame.body, &how).unwrap().malformed, None);

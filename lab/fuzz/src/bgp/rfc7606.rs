@@ -22,7 +22,7 @@ pub(super) enum Action {
 }
 
 /// A predicate that returns true if a route has a particular attribute.
-pub(super) type HasIt = fn(&Attributes) -> bool;
+pub(super) type AttributeCheck = fn(&Attributes) -> bool;
 
 /// A path attribute with valid and malformed values, and the required action for each kind of error.
 pub(super) struct Attribute {
@@ -39,7 +39,7 @@ pub(super) struct Attribute {
     /// True if the attribute is valid only in iBGP. From an external peer it is discarded, whatever its value.
     pub(super) is_internal: bool,
     /// Checks that a route has the well-formed value. None for attributes that the decoder does not keep.
-    pub(super) is_on: Option<HasIt>,
+    pub(super) is_on: Option<AttributeCheck>,
 }
 
 const WELL_KNOWN: u8 = 0x40;

@@ -6,7 +6,7 @@ use tartan_bgp::Decoding;
 use tartan_model::Cidr;
 
 use super::choices::Choices;
-use super::rfc7606::{ATTRIBUTES, Action, Attribute, FAULTS, FOUR_BYTES, Fault, HasIt, TWO_BYTES};
+use super::rfc7606::{ATTRIBUTES, Action, Attribute, AttributeCheck, FAULTS, FOUR_BYTES, Fault, TWO_BYTES};
 
 /// A prefix, and the bytes that encode it in a message field or an attribute value.
 struct Route {
@@ -62,12 +62,12 @@ pub(super) struct Case {
     pub(super) withdrawn: Vec<Cidr>,
     pub(super) announced: Vec<Cidr>,
     /// The attributes to check: each one's code, a predicate that detects it, and whether the announced routes must have it.
-    pub(super) judged: Vec<(u8, HasIt, bool)>,
+    pub(super) expected_attributes: Vec<(u8, AttributeCheck, bool)>,
 }
 
 /// How an attribute appears in the generated message.
 #[derive(Clone, Copy)]
-enum Fate {
+enum Mutation {
     Absent,
     Right,
     Wrong(&'static [u8]),
@@ -157,7 +157,7 @@ impl Case {
         let mut fates = BTreeMap::new();
         for _ in 0..choices.below(3) {
             let attribute = choices.pick(&all);
-            fates.insert(attribute.code, Fate::choose(choices, attribute));
+            fates.insert(attribute.code, Mutation::choose(choices, attribute));
         }
         let optional = [choices.below(256), choices.below(256)];
         for (number, attribute) in all.into_iter().enumerate() {
@@ -171,7 +171,7 @@ impl Case {
                 _ => false,
             };
             let is_there = is_mandatory || optional[number / 8] & (1 << (number % 8)) != 0;
-            let usual = if is_there { Fate::Right } else { Fate::Absent };
+            let usual = if is_there { Mutation::Right } else { Mutation::Absent };
             let fate = fates.get(&attribute.code).copied().unwrap_or(usual);
             self.add(attributes, attribute, fate, is_mandatory, how);
         }
@@ -181,7 +181,7 @@ impl Case {
         &mut self,
         attributes: &mut Vec<Vec<u8>>,
         attribute: &Attribute,
-        fate: Fate,
+        fate: Mutation,
         is_mandatory: bool,
         how: &Decoding,
     ) {
@@ -189,37 +189,37 @@ impl Case {
         let is_ignored = attribute.is_internal && !how.is_internal;
         let (bytes, action) = match fate {
             // Section 3 (d), on missing mandatory attributes, applies only to messages that announce routes.
-            Fate::Absent if is_mandatory && !self.announced.is_empty() => (Vec::new(), Action::Withdraw),
-            Fate::Absent => (Vec::new(), Action::Take),
-            Fate::Right => (encode(flags, code, right), Action::Take),
+            Mutation::Absent if is_mandatory && !self.announced.is_empty() => (Vec::new(), Action::Withdraw),
+            Mutation::Absent => (Vec::new(), Action::Take),
+            Mutation::Right => (encode(flags, code, right), Action::Take),
             // Section 3 (g): all occurrences of an attribute after the first are discarded.
-            Fate::Twice(other) => {
+            Mutation::Twice(other) => {
                 ([encode(flags, code, right), encode(flags, code, other)].concat(), Action::Take)
             }
-            Fate::Wrong(value) if is_ignored => (encode(flags, code, value), Action::Discard),
-            Fate::Wrong(value) => (encode(flags, code, value), attribute.if_wrong),
+            Mutation::Wrong(value) if is_ignored => (encode(flags, code, value), Action::Discard),
+            Mutation::Wrong(value) => (encode(flags, code, value), attribute.if_wrong),
             // Keep the flags of an ignored attribute valid, because sections 3 (c) and 7 disagree about that case.
-            Fate::Misflagged(change) => match attribute.if_misflagged.filter(|_| !is_ignored) {
+            Mutation::Misflagged(change) => match attribute.if_misflagged.filter(|_| !is_ignored) {
                 Some(action) => (encode(flags ^ change, code, right), action),
                 None => (encode(flags, code, right), Action::Take),
             },
         };
         let is_right = bytes.starts_with(&encode(flags, code, right));
         if let Some(is_on) = attribute.is_on {
-            self.judged.push((code, is_on, is_right && !is_ignored));
+            self.expected_attributes.push((code, is_on, is_right && !is_ignored));
         }
         attributes.push(bytes);
         self.action = self.action.max(action);
     }
 }
 
-impl Fate {
-    fn choose(choices: &mut Choices<'_>, attribute: &Attribute) -> Fate {
+impl Mutation {
+    fn choose(choices: &mut Choices<'_>, attribute: &Attribute) -> Mutation {
         match choices.below(4) {
-            0 => Fate::Wrong(choices.pick::<&[u8]>(attribute.wrong)),
-            1 => Fate::Misflagged(*choices.pick(&[OPTIONAL, TRANSITIVE, OPTIONAL | TRANSITIVE])),
-            2 => Fate::Twice(choices.pick::<&[u8]>(attribute.wrong)),
-            _ => Fate::Absent,
+            0 => Mutation::Wrong(choices.pick::<&[u8]>(attribute.wrong)),
+            1 => Mutation::Misflagged(*choices.pick(&[OPTIONAL, TRANSITIVE, OPTIONAL | TRANSITIVE])),
+            2 => Mutation::Twice(choices.pick::<&[u8]>(attribute.wrong)),
+            _ => Mutation::Absent,
         }
     }
 }

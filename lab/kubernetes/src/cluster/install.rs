@@ -20,11 +20,11 @@ use crate::node::Node;
 pub const NAMESPACE: &str = "tartan-system";
 /// Environment variable with the path of the image archive. By default, the archive is found in `image/` next to the programs.
 const IMAGE_VARIABLE: &str = "TARTAN_IMAGE";
-/// How long to retry objects whose CRD was just created. `PAUSE` is the delay between attempts.
-const DEFINE: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(250);
+/// How long to retry objects whose CRD was just created. `POLL_INTERVAL` is the delay between attempts.
+const CRD_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the installer's Job may take after the agents are ready.
-const INSTALL: Duration = Duration::from_secs(90);
+const INSTALLER_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Cluster {
     /// Installs Tartan, and waits until pods can run. `flags` are passed to `tartan manifest`.
@@ -58,13 +58,13 @@ impl Cluster {
     /// # Errors
     /// Fails with `kubectl`'s message if an object is rejected.
     pub fn apply(&self, objects: &str) -> Result<()> {
-        let deadline = Instant::now() + DEFINE;
+        let deadline = Instant::now() + CRD_TIMEOUT;
         loop {
             match feed(&mut self.control().kubectl(&["apply", "--filename=-"]), objects) {
                 Err(refusal)
                     if refusal.to_string().contains("no matches for kind") && Instant::now() < deadline =>
                 {
-                    sleep(PAUSE);
+                    sleep(POLL_INTERVAL);
                 }
                 outcome => return outcome,
             }
@@ -82,13 +82,13 @@ impl Cluster {
         }
         self.kubectl(&["wait", "--for=condition=Ready", "nodes", "--all", "--timeout=60s"])?;
         // The installer's Job is deleted once it has applied the settings.
-        let deadline = Instant::now() + INSTALL;
+        let deadline = Instant::now() + INSTALLER_TIMEOUT;
         while self
             .kubectl(&["get", "jobs", "--namespace", NAMESPACE, "--output=name"])?
             .contains("installer-")
         {
             anyhow::ensure!(Instant::now() < deadline, "the installer did not finish in time");
-            sleep(PAUSE);
+            sleep(POLL_INTERVAL);
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::orders::Orders;
+use super::control::ControlState;
 use super::{Lists, Refusal, SOCKET};
 use crate::pki::AUTHORITY;
 
@@ -37,7 +37,7 @@ type Body = Either<Full<Bytes>, Incoming>;
 struct Server {
     address: SocketAddr,
     connector: TlsConnector,
-    orders: Orders,
+    orders: ControlState,
 }
 
 /// Runs the proxy until the process exits. `folder` holds `server.crt`, which the proxy shares with the API server, its key,
@@ -47,7 +47,7 @@ struct Server {
 /// Fails if the listen address is in use, or if a certificate is missing.
 pub fn run(listen: SocketAddr, address: SocketAddr, folder: &Path) -> Result<()> {
     let connector = TlsConnector::from(Arc::new(client_config(folder)?));
-    let server = Arc::new(Server { address, connector, orders: Orders::new() });
+    let server = Arc::new(Server { address, connector, orders: ControlState::new() });
     let acceptor = TlsAcceptor::from(Arc::new(server_config(folder)?));
     let socket = folder.join(SOCKET);
     // Remove the socket file that a killed proxy may have left behind.
@@ -96,7 +96,7 @@ async fn serve(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStream) {
 
 impl Server {
     async fn answer(&self, mut request: Request<Incoming>) -> Result<Response<Body>> {
-        make_plain(&mut request)?;
+        to_http1_form(&mut request)?;
         let faults = self.orders.receive(request.method().as_str(), &request.uri().to_string());
         tokio::time::sleep(faults.delay).await;
         if let Some(refusal) = &faults.refusal {
@@ -136,7 +136,7 @@ impl Server {
 }
 
 /// Converts a request to HTTP/1.1 form, with the host in the `Host` header instead of in the URI.
-fn make_plain<B>(request: &mut Request<B>) -> Result<()> {
+fn to_http1_form<B>(request: &mut Request<B>) -> Result<()> {
     if let Some(host) = request.uri().authority().map(|host| HeaderValue::from_str(host.as_str())) {
         request.headers_mut().insert(HOST, host?);
     }
@@ -245,15 +245,15 @@ mod tests {
     #[test]
     fn requests_of_both_protocols_are_passed_on_alike() {
         let mut request = get("https://10.96.0.1/api/v1/pods?limit=5");
-        make_plain(&mut request).unwrap();
+        to_http1_form(&mut request).unwrap();
         assert_eq!(request.uri(), "/api/v1/pods?limit=5");
         assert_eq!(request.headers()[HOST], "10.96.0.1");
-        make_plain(&mut request).unwrap();
+        to_http1_form(&mut request).unwrap();
         assert_eq!(request.headers()[HOST], "10.96.0.1");
     }
 
     #[test]
-    fn lists_are_told_from_watches() {
+    fn lists_are_distinguished_from_watches() {
         assert_eq!(Query::of(&get("/api/v1/pods?limit=500")), Query::List);
         assert_eq!(Query::of(&get("/api/v1/pods?watch=true&resourceVersion=7")), Query::Other);
         assert_eq!(Query::of(&get("/api/v1/pods?sendInitialEvents=true&watch=1")), Query::WatchWithList);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn old_lists_are_asked_for_by_their_version() {
+    fn stale_lists_request_an_exact_version() {
         let old = |uri: &str| as_of(&uri.parse().unwrap(), "42").unwrap().to_string();
         assert_eq!(
             old("/api/v1/pods?limit=5&resourceVersion=0"),

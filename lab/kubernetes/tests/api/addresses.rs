@@ -8,7 +8,7 @@ use tartan_model::Cidr;
 use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
 use tartan_scenarios::{Lab, programs, programs_of_54023dff, programs_of_24696540, wait_until};
 
-use crate::stage::{CATCH_UP, answers, netns, on_newest, wait_until_full};
+use crate::stage::{SYNC_TIMEOUT, answers, netns, on_newest, wait_until_full};
 
 fn list(agents: &Agents, kind: &str) -> Vec<Value> {
     let list = run(&mut agents.control().kubectl(&["get", kind, "--output=json"])).unwrap();
@@ -17,7 +17,7 @@ fn list(agents: &Agents, kind: &str) -> Vec<Value> {
 }
 
 #[test]
-fn pods_have_addresses_of_the_ranges_that_the_cluster_gives() {
+fn pods_get_addresses_from_their_nodes_pod_cidrs() {
     let ranges: [&[&str]; 2] =
         [&["10.244.1.0/24", "fd00:10:244:1::/64"], &["10.244.2.0/24", "fd00:10:244:2::/64"]];
     on_newest("ranges", &ranges, &[], |agents| {
@@ -61,7 +61,7 @@ fn three_nodes_fill_one_block() {
 /// The older agent cannot borrow addresses from another node's block, and must not assign an address that is in use.
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
-fn three_nodes_fill_one_block_beside_an_older_agent() {
+fn three_nodes_fill_one_block_alongside_an_older_agent() {
     let Some(old) = programs_of_54023dff() else { return };
     on_newest("mixed", &[&[], &[], &[], &[]], &["preset=calico", ONE_BLOCK], |agents| {
         let lab = Lab::borrowed(&agents.name().to_string());
@@ -106,7 +106,7 @@ fn require_encryption(agents: &Agents, lab: &Lab) {
         lab.configure(node, &format!("password_file = \"{}\"", file.display()));
     }
     crate::changes::edit(agents, &json!({"encryption": "required"}));
-    wait_until("the network requires encryption", CATCH_UP, || {
+    wait_until("the network requires encryption", SYNC_TIMEOUT, || {
         list(agents, "clusternetworks")[0]["status"]["conditions"]
             .as_array()
             .unwrap()
@@ -118,7 +118,7 @@ fn require_encryption(agents: &Agents, lab: &Lab) {
 /// A finished pod keeps its address in the API even after another pod gets it. The new pod must not inherit the old pod's
 /// access.
 #[test]
-fn an_address_that_is_used_again_brings_no_rights_with_it() {
+fn reused_address_does_not_inherit_access() {
     on_newest("reuse", &[&["10.244.1.0/24"], &["10.244.2.0/29"]], &[], |agents| {
         let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
         let job = agents.add_pod("n2", "job", &[("app", "friend")]).unwrap().addresses[0];
@@ -134,7 +134,7 @@ fn an_address_that_is_used_again_brings_no_rights_with_it() {
             })])
             .unwrap();
         agents.add_pod("n2", "other", &[("app", "foe")]).unwrap();
-        wait_until("the policy is enforced", CATCH_UP, || {
+        wait_until("the policy is enforced", SYNC_TIMEOUT, || {
             answers(&netns(agents, "job"), web) && !answers(&netns(agents, "other"), web)
         });
         agents.end_pod("other").unwrap();

@@ -12,24 +12,24 @@ use tartan_kubernetes::{Agents, ControlProgram, feed, programs, run};
 use tartan_scenarios::figures::promised;
 use tartan_scenarios::{holds_within, wait_until};
 
-use crate::stage::{CATCH_UP, RANGES, answers, netns, on_1_20, on_newest, wait_until_full};
+use crate::stage::{RANGES, SYNC_TIMEOUT, answers, netns, on_1_20, on_newest, wait_until_full};
 
 /// How long a fault stays active after the agents have encountered it. It exceeds the one second after which agents accept the
 /// deletion of a custom resource.
-const TERM: Duration = Duration::from_millis(1500);
+const FAULT_DURATION: Duration = Duration::from_millis(1500);
 /// The request path at which agents list and watch NetworkPolicies.
 const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies?";
 /// The request path of the NodeEndpoints objects, in which each node publishes its pods.
-const PODS_OF_NODES: &str = "/apis/tartan.dev/v1alpha1/nodeendpoints?";
+const NODE_ENDPOINTS: &str = "/apis/tartan.dev/v1alpha1/nodeendpoints?";
 /// Maximum time until other nodes know a new pod, and also the minimum interval between a node's writes of its NodeEndpoints.
 const SECOND: Duration = Duration::from_secs(1);
 /// Maximum time after the API server recovers until agents apply the changes made during the fault.
-const PROMISE: Duration = Duration::from_secs(5);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 /// Number of pods that are started in a burst.
 const PODS: usize = 20;
 
 /// The labels of the pod `again`, which is restarted during each fault.
-const AGAIN: [(&str, &str); 1] = [("app", "friend")];
+const RESTARTED_POD_LABELS: [(&str, &str); 1] = [("app", "friend")];
 
 /// Returns a NetworkPolicy that allows ingress to the `web` pods only from pods whose `app` label has the given value.
 pub(crate) fn only_from(app: &str) -> Value {
@@ -54,7 +54,7 @@ fn version(agents: &Agents) -> String {
 
 /// Restarts the API server. The new server has no history, so a watch that resumes from an earlier version gets 410 Gone, and
 /// its client must list again.
-fn forget_the_past(agents: &Agents) {
+fn restart_api_server(agents: &Agents) {
     let metadata = json!({"name": "newer", "namespace": "default", "labels": {"than": version(agents)}});
     agents.write(&[json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})]).unwrap();
     let control = agents.control();
@@ -78,28 +78,32 @@ fn explained(agents: &Agents) -> String {
 }
 
 /// Runs CNI DEL and ADD for a pod that the agent already knows, and checks that policies still match the pod's labels.
-fn start_again(agents: &Agents, web: IpAddr, is_allowed: bool, what: &str) {
+fn restart_pod_and_check_access(agents: &Agents, web: IpAddr, is_allowed: bool, what: &str) {
     agents.end_pod("again").unwrap_or_else(|error| panic!("DEL with {what}: {error:#}"));
-    let again = agents.add_pod("n1", "again", &AGAIN);
+    let again = agents.add_pod("n1", "again", &RESTARTED_POD_LABELS);
     let again = again.unwrap_or_else(|error| panic!("ADD with {what}: {error:#}")).addresses[0];
-    wait_until(&format!("the pod has connectivity and the expected access with {what}"), CATCH_UP, || {
-        let passes = answers(&netns(agents, "again"), web);
-        assert!(is_allowed || !passes, "the pod has more access than its labels allow with {what}");
-        answers(&netns(agents, "foe"), again) && passes == is_allowed
-    });
+    wait_until(
+        &format!("the pod has connectivity and the expected access with {what}"),
+        SYNC_TIMEOUT,
+        || {
+            let passes = answers(&netns(agents, "again"), web);
+            assert!(is_allowed || !passes, "the pod has more access than its labels allow with {what}");
+            answers(&netns(agents, "foe"), again) && passes == is_allowed
+        },
+    );
 }
 
-fn answer_wrongly(agents: &Agents) {
+fn check_api_faults(agents: &Agents) {
     let nothing = version(agents);
     let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
     agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
     agents.add_pod("n2", "foe", &[("app", "foe")]).unwrap();
-    agents.add_pod("n1", "again", &AGAIN).unwrap();
+    agents.add_pod("n1", "again", &RESTARTED_POD_LABELS).unwrap();
     wait_until_full(agents);
     agents.write(&[only_from("friend")]).unwrap();
     let verdicts = || ["friend", "foe"].map(|pod| answers(&netns(agents, pod), web));
     let mut expected = [true, false];
-    wait_until("the policy is enforced", CATCH_UP, || verdicts() == expected);
+    wait_until("the policy is enforced", SYNC_TIMEOUT, || verdicts() == expected);
 
     let refused =
         |status, retry_after| Faults { refusal: Some(Refusal { status, retry_after }), ..Faults::default() };
@@ -113,7 +117,7 @@ fn answer_wrongly(agents: &Agents) {
     for fault in faults {
         let (what, is_refusal) = (format!("{fault:?}"), fault.refusal.is_some());
         agents.proxy().set(fault).unwrap();
-        forget_the_past(agents);
+        restart_api_server(agents);
         // Faults in lists do not affect watches, so count watch requests only if the proxy refuses every request.
         let met = |asked: &[Seen], path: &str| {
             let meets =
@@ -121,19 +125,19 @@ fn answer_wrongly(agents: &Agents) {
             asked.iter().filter(meets).count()
         };
         let mut asked = Vec::new();
-        wait_until(&format!("both agents encounter {what}"), 3 * CATCH_UP, || {
+        wait_until(&format!("both agents encounter {what}"), 3 * SYNC_TIMEOUT, || {
             assert_eq!(verdicts(), expected, "{what}");
             asked.extend(agents.proxy().seen().unwrap());
             // For custom resources, an API server that has just started tells agents to retry after 10 s.
-            met(&asked, POLICIES) >= 2 && met(&asked, PODS_OF_NODES) >= 4
+            met(&asked, POLICIES) >= 2 && met(&asked, NODE_ENDPOINTS) >= 4
         });
         let begin = Instant::now();
-        while begin.elapsed() < TERM {
+        while begin.elapsed() < FAULT_DURATION {
             assert_eq!(verdicts(), expected, "{what}, {:?} later", begin.elapsed());
             sleep(Duration::from_millis(100));
         }
         asked.extend(agents.proxy().seen().unwrap());
-        start_again(agents, web, expected[0], &what);
+        restart_pod_and_check_access(agents, web, expected[0], &what);
         // Agents must not flood the server: each of the two has about 40 watches, and each watch retries once or twice a
         // second.
         assert!(!is_refusal || asked.len() < 1000, "{what}: {} requests", asked.len());
@@ -141,22 +145,27 @@ fn answer_wrongly(agents: &Agents) {
         agents.write(&[only_from(if expected[0] { "friend" } else { "foe" })]).unwrap();
         agents.proxy().set(Faults::default()).unwrap();
         let well = Instant::now();
-        let holds = holds_within(CATCH_UP, || verdicts() == expected);
-        assert!(holds, "after {what} the verdicts are {:?} instead of {expected:?}:\n{}", verdicts(), explained(agents));
-        promised(&format!("a policy is enforced after {what}"), well.elapsed(), PROMISE);
+        let holds = holds_within(SYNC_TIMEOUT, || verdicts() == expected);
+        assert!(
+            holds,
+            "after {what} the verdicts are {:?} instead of {expected:?}:\n{}",
+            verdicts(),
+            explained(agents)
+        );
+        promised(&format!("a policy is enforced after {what}"), well.elapsed(), RECOVERY_LIMIT);
     }
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
-fn wrong_answers_take_nothing_away_and_right_ones_are_followed() {
-    on_newest("answers", &RANGES, &[], answer_wrongly);
+fn api_faults_keep_policies_in_force_and_agents_recover() {
+    on_newest("answers", &RANGES, &[], check_api_faults);
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
-fn wrong_answers_take_nothing_away_on_kubernetes_1_20() {
-    on_1_20("answers", &RANGES, answer_wrongly);
+fn api_faults_keep_policies_in_force_on_kubernetes_1_20() {
+    on_1_20("answers", &RANGES, check_api_faults);
 }
 
 /// Some GitOps tools delete and recreate CRDs. Deleting a CRD also deletes all objects of its kind.
@@ -178,7 +187,7 @@ fn pods_stay_connected_while_the_definitions_are_replaced() {
         let definitions: Vec<&str> = manifest.split("\n---\n").filter(is_definition).collect();
         let replace = ["replace", "--force", "--validate=false", "--filename=-"];
         feed(&mut agents.control().kubectl(&replace), &definitions.join("\n---\n")).unwrap();
-        wait_until("the agents have written their objects again", 3 * CATCH_UP, || {
+        wait_until("the agents have written their objects again", 3 * SYNC_TIMEOUT, || {
             assert!(answers(&netns(agents, "friend"), web));
             let nodes = specs("nodestates").map_or(0, |nodes| nodes.len());
             nodes == 2 && specs("clusternetworks").as_ref() == Some(&networks)
@@ -189,12 +198,12 @@ fn pods_stay_connected_while_the_definitions_are_replaced() {
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
-fn a_new_pod_is_known_within_a_second_and_many_come_in_few_writes() {
+fn new_pod_is_published_within_a_second_and_writes_are_batched() {
     on_newest("writes", &RANGES, &[], |agents| {
         let web: IpAddr = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
         agents.write(&[only_from("friend")]).unwrap();
         agents.add_pod("n2", "foe", &[("app", "foe")]).unwrap();
-        wait_until("the policy is enforced", CATCH_UP, || !answers(&netns(agents, "foe"), web));
+        wait_until("the policy is enforced", SYNC_TIMEOUT, || !answers(&netns(agents, "foe"), web));
         // After a quiet period, a node publishes its next change immediately.
         sleep(2 * SECOND);
         agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
@@ -205,7 +214,7 @@ fn a_new_pod_is_known_within_a_second_and_many_come_in_few_writes() {
         for number in 0..PODS {
             agents.add_pod("n2", &format!("p{number}"), &[("app", "friend")]).unwrap();
         }
-        wait_until("the last pod is allowed", CATCH_UP, || {
+        wait_until("the last pod is allowed", SYNC_TIMEOUT, || {
             answers(&netns(agents, &format!("p{}", PODS - 1)), web)
         });
         let took = begin.elapsed();

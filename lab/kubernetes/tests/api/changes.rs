@@ -5,7 +5,7 @@ use tartan_kubernetes::{Agents, run};
 use tartan_netlab::agent;
 use tartan_scenarios::wait_until;
 
-use crate::stage::{CATCH_UP, RANGES, on_newest, wait_until_full};
+use crate::stage::{RANGES, SYNC_TIMEOUT, on_newest, wait_until_full};
 
 fn kubectl(agents: &Agents, words: &[&str]) -> String {
     run(&mut agents.control().kubectl(words)).unwrap()
@@ -25,7 +25,7 @@ pub(crate) fn edit(agents: &Agents, spec: &Value) -> Value {
             &json!({"spec": spec}).to_string(),
         ],
     );
-    wait_until("the agents have checked the change", CATCH_UP, || !verdict(agents).is_null());
+    wait_until("the agents have checked the change", SYNC_TIMEOUT, || !verdict(agents).is_null());
     verdict(agents)
 }
 
@@ -62,7 +62,7 @@ fn a_change_that_causes_an_outage_waits_for_confirmation() {
                 && held["message"].as_str().unwrap().contains("until then: required encryption"),
             "{held}"
         );
-        wait_until("status reports the held change", CATCH_UP, || has_condition("ChangeHeld"));
+        wait_until("status reports the held change", SYNC_TIMEOUT, || has_condition("ChangeHeld"));
         wait_until_full(agents);
         assert_eq!(edit(agents, &json!({"encryption": null, "mtu": 1400}))["status"], "True");
 
@@ -77,7 +77,7 @@ fn a_change_that_causes_an_outage_waits_for_confirmation() {
         let held = edit(agents, &json!({"pools": pools, "encryption": "required"}));
         let (_, command) = held["message"].as_str().unwrap().split_once("anyway: kubectl ").unwrap();
         kubectl(agents, &command.split(' ').collect::<Vec<_>>());
-        wait_until("the confirmed change is in force", CATCH_UP, || {
+        wait_until("the confirmed change is in force", SYNC_TIMEOUT, || {
             verdict(agents)["status"] == "True" && has_condition("PasswordFileUnusable")
         });
     });

@@ -9,13 +9,13 @@ use tartan_kubernetes::{Agents, feed, programs, run};
 use tartan_scenarios::{Lab, wait_until};
 
 use crate::answers::only_from;
-use crate::stage::{CATCH_UP, RANGES, answers, netns, on_newest, wait_until_full};
+use crate::stage::{RANGES, SYNC_TIMEOUT, answers, netns, on_newest, wait_until_full};
 
 /// How long the agents run before the CRDs are installed. Agents poll for a missing kind with exponential backoff, so after
-/// this time the next poll is more than [`SOON`] away.
-const AGE: Duration = Duration::from_secs(64);
+/// this time the next poll is more than [`NEW_KIND_TIMEOUT`] away.
+const AGENT_UPTIME: Duration = Duration::from_secs(64);
 /// Maximum time until agents enforce objects of a newly defined kind.
-const SOON: Duration = Duration::from_secs(6);
+const NEW_KIND_TIMEOUT: Duration = Duration::from_secs(6);
 
 fn define_calicos_kinds(agents: &Agents, edit: impl Fn(String) -> String) {
     let text =
@@ -40,10 +40,10 @@ fn a_kind_that_is_defined_late_is_followed_within_seconds() {
         let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
         agents.add_pod("n2", "client", &[]).unwrap();
         wait_until_full(agents);
-        std::thread::sleep(AGE);
+        std::thread::sleep(AGENT_UPTIME);
         define_calicos_kinds(agents, |text| text);
         agents.write(&[deny_all("projectcalico.org/v3")]).unwrap();
-        wait_until("the policy is enforced", SOON, || !answers(&netns(agents, "client"), web));
+        wait_until("the policy is enforced", NEW_KIND_TIMEOUT, || !answers(&netns(agents, "client"), web));
         assert!(run(&mut agents.control().kubectl(&["get", "gnp"])).unwrap().contains("deny"));
     });
 }
@@ -65,7 +65,9 @@ fn agents_start_and_enforce_stored_policies_while_calicos_api_server_is_down() {
         let service = object("apiregistration.k8s.io/v1", "APIService", "v3.projectcalico.org", service);
         agents.write(&[deny_all(stored), object(stored, "BGPPeer", "tor", peer), service]).unwrap();
         let lab = Lab::borrowed(&agents.name().to_string());
-        wait_until("status reports the unavailable APIService", CATCH_UP, || has(&lab, "CalicoApiUnavailable"));
+        wait_until("status reports the unavailable APIService", SYNC_TIMEOUT, || {
+            has(&lab, "CalicoApiUnavailable")
+        });
 
         agents.restart_as_in_pod(&"n1".parse().unwrap()).unwrap();
         agents.wait().unwrap();
@@ -73,10 +75,10 @@ fn agents_start_and_enforce_stored_policies_while_calicos_api_server_is_down() {
         let [web, open] =
             ["web", "open"].map(|name| agents.add_pod("n1", name, &[("app", name)]).unwrap().addresses[0]);
         agents.add_pod("n2", "client", &[]).unwrap();
-        wait_until("pods work", CATCH_UP, || answers(&netns(agents, "client"), open));
+        wait_until("pods work", SYNC_TIMEOUT, || answers(&netns(agents, "client"), open));
         assert!(!answers(&netns(agents, "client"), web));
         run(&mut agents.control().kubectl(&["delete", "apiservice", "v3.projectcalico.org"])).unwrap();
-        wait_until("the warning ends", CATCH_UP, || !has(&lab, "CalicoApiUnavailable"));
+        wait_until("the warning ends", SYNC_TIMEOUT, || !has(&lab, "CalicoApiUnavailable"));
     });
 }
 
@@ -104,7 +106,7 @@ fn selectors_of_pools_peers_and_host_endpoints_see_the_labels_of_nodes() {
             .unwrap();
         let lab = Lab::borrowed(&agents.name().to_string());
         for (node, other, pool, is_in_rack) in [("n1", "n2", "10.7.", true), ("n2", "n1", "10.8.", false)] {
-            wait_until("the node follows its labels", CATCH_UP, || {
+            wait_until("the node follows its labels", SYNC_TIMEOUT, || {
                 let blocks = lab.status(node)["networks"][0]["blocks"].to_string();
                 let has_peer = lab.verb(node, &["bgp", "peers"]).stdout.contains("172.30.0.200");
                 let explained =
@@ -148,7 +150,7 @@ fn no_address_comes_from_a_block_that_calico_has_given_to_a_node() {
         pool["apiVersion"] = "projectcalico.org/v3".into();
         agents.write(&[pool]).unwrap();
         lab.start_agent("n1");
-        wait_until("the agent warns, and has a block of the pool", CATCH_UP, || {
+        wait_until("the agent warns, and has a block of the pool", SYNC_TIMEOUT, || {
             has(&lab, "IpPoolSharedWithCalico")
                 && lab.status("n1")["networks"][0]["blocks"].to_string().contains("192.168.")
         });
@@ -177,7 +179,7 @@ fn explain_denies_a_service_if_kube_proxy_hides_the_allowed_client() {
         let address = run(&mut agents.control().kubectl(&words)).unwrap();
         let lab = Lab::borrowed(&agents.name().to_string());
         let explain = |client: &str| lab.verb("n2", &["explain", client, &format!("{address}:80")]);
-        wait_until("the policy is known", CATCH_UP, || explain("node:n2").code == 1);
+        wait_until("the policy is known", SYNC_TIMEOUT, || explain("node:n2").code == 1);
         assert_eq!(explain("default/friend").code, 0);
 
         let rules = format!(
@@ -187,7 +189,7 @@ fn explain_denies_a_service_if_kube_proxy_hides_the_allowed_client() {
              iptables -t nat -A KUBE-SVC-WEB ! -s 192.168.0.0/16 -d {address} -p tcp --dport 80 -j KUBE-MARK-MASQ"
         );
         lab.on_node("n2", &["sh", "-ec", &rules]);
-        wait_until("explain denies the connection, and names the range", CATCH_UP, || {
+        wait_until("explain denies the connection, and names the range", SYNC_TIMEOUT, || {
             let explained = explain("default/friend");
             explained.code == 1 && explained.stdout.contains("clusterCIDR 192.168.0.0/16")
         });

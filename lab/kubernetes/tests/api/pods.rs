@@ -8,10 +8,10 @@ use tartan_kubernetes::{Agents, PLAIN, feed, run};
 use tartan_scenarios::{run as run_program, wait_until};
 
 use crate::answers::only_from;
-use crate::stage::{CATCH_UP, RANGES, answers, netns, on_newest, wait_until_full};
+use crate::stage::{RANGES, SYNC_TIMEOUT, answers, netns, on_newest, wait_until_full};
 
 #[test]
-fn policies_hold_for_terminating_pods_and_take_those_of_the_host_for_their_node() {
+fn policies_cover_terminating_pods_and_treat_host_network_pods_as_the_node() {
     on_newest("pods", &RANGES, &[], |agents| {
         let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
         agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
@@ -22,7 +22,7 @@ fn policies_hold_for_terminating_pods_and_take_those_of_the_host_for_their_node(
         let verdicts = || clients.each_ref().map(|client| answers(client, web));
         assert_eq!(verdicts(), [true; 3]);
         agents.write(&[only_from("friend")]).unwrap();
-        wait_until("the policy is enforced", CATCH_UP, || verdicts() == [true, false, false]);
+        wait_until("the policy is enforced", SYNC_TIMEOUT, || verdicts() == [true, false, false]);
 
         add_friend_in_hosts_network(agents);
         // There is no kubelet, so the deleted pods stay in `Terminating`.
@@ -33,17 +33,17 @@ fn policies_hold_for_terminating_pods_and_take_those_of_the_host_for_their_node(
         // Synchronize: once the agents know these later pods, they have also processed and published the changes above.
         agents.add_pod("n1", "later", &[]).unwrap();
         agents.add_pod("n2", "last", &[("app", "friend")]).unwrap();
-        wait_until("the last pod is allowed", CATCH_UP, || answers(&netns(agents, "last"), web));
+        wait_until("the last pod is allowed", SYNC_TIMEOUT, || answers(&netns(agents, "last"), web));
         assert_eq!(verdicts(), [true, false, false]);
         let lab = agents.name().to_string();
         let words = ["--lab", &lab, "--node", "n2", "explain", "default/of-host", "default/web:80"];
         assert!(run_program("tartan", words).stderr.contains("no pod default/of-host"));
-        wait_until("each node has read the other's health from the API", CATCH_UP, || {
+        wait_until("each node has read the other's health from the API", SYNC_TIMEOUT, || {
             let nodes = run_program("tartan", ["--lab", &lab, "--node", "n2", "nodes", "-o", "json"]).json();
             nodes.as_array().unwrap().iter().all(|node| node["state"] == "healthy")
         });
 
-        refused_add_names_the_apis_answer(agents);
+        check_failed_add_reports_api_error(agents);
     });
 }
 
@@ -75,7 +75,7 @@ fn add_friend_in_hosts_network(agents: &Agents) {
     feed(&mut agents.control().kubectl(&replace), &pod.to_string()).unwrap();
 }
 
-fn refused_add_names_the_apis_answer(agents: &Agents) {
+fn check_failed_add_reports_api_error(agents: &Agents) {
     let refusal = Some(Refusal { status: 504, retry_after: None });
     agents.proxy().set(Faults { refusal, ..Faults::default() }).unwrap();
     agents.proxy().hang_up().unwrap();

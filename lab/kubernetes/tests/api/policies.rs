@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
 use tartan_scenarios::{holds_within, inside, run as run_program, wait_until};
 
-use crate::stage::{CATCH_UP, RANGES, answers, netns, on_1_20, on_newest, wait_until_full};
+use crate::stage::{RANGES, SYNC_TIMEOUT, answers, netns, on_1_20, on_newest, wait_until_full};
 
 const DEFINITIONS: &str = include_str!("../../../../deploy/calico-crds.yaml");
 /// The API group in which Calico stores its objects when its own API server serves them.
-const KEPT: &str = "crd.projectcalico.org";
+const STORAGE_GROUP: &str = "crd.projectcalico.org";
 /// Maximum time until agents notice a new kind. It is long because agents poll for missing kinds with exponential backoff.
-const LATE: Duration = Duration::from_secs(150);
+const NEW_KIND_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Returns the CRDs that `tartan manifest --calico-crds` prints, plus a CRD for Calico's NetworkPolicy in
 /// `crd.projectcalico.org`.
@@ -23,8 +23,8 @@ fn definitions() -> Vec<Value> {
     let mut definitions: Vec<Value> = serde_saphyr::from_multiple(DEFINITIONS).unwrap();
     let is_it = |definition: &&Value| definition["metadata"]["name"] == "networkpolicies.projectcalico.org";
     let mut kept = definitions.iter().find(is_it).unwrap().clone();
-    kept["metadata"]["name"] = json!(format!("networkpolicies.{KEPT}"));
-    kept["spec"]["group"] = json!(KEPT);
+    kept["metadata"]["name"] = json!(format!("networkpolicies.{STORAGE_GROUP}"));
+    kept["spec"]["group"] = json!(STORAGE_GROUP);
     kept["spec"]["versions"][0]["name"] = json!("v1");
     definitions.push(kept);
     definitions
@@ -46,7 +46,7 @@ fn global(kind: &str, version: &str, spec: &Value) -> Value {
     json!({"apiVersion": version, "kind": kind, "metadata": {"name": "first"}, "spec": spec})
 }
 
-fn judge_by_late_kinds(agents: &Agents) {
+fn check_policies_of_late_kinds(agents: &Agents) {
     // Install the CRDs first: agents poll for missing kinds with exponential backoff, so any delay makes the wait longer.
     agents.write(&definitions()).unwrap();
     let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
@@ -55,39 +55,45 @@ fn judge_by_late_kinds(agents: &Agents) {
     wait_until_full(agents);
     let verdicts = || ["friend", "foe"].map(|pod| answers(&netns(agents, pod), web));
     let write = |objects: &[Value]| {
-        wait_until("the kinds are served", CATCH_UP, || agents.write(objects).is_ok());
+        wait_until("the kinds are served", SYNC_TIMEOUT, || agents.write(objects).is_ok());
     };
 
-    write(&[only_from("friend", &format!("{KEPT}/v1"), "default.to-web")]);
-    wait_until("the policy is enforced", LATE, || verdicts() == [true, false]);
+    write(&[only_from("friend", &format!("{STORAGE_GROUP}/v1"), "default.to-web")]);
+    wait_until("the policy is enforced", NEW_KIND_TIMEOUT, || verdicts() == [true, false]);
     write(&[only_from("foe", "projectcalico.org/v3", "to-web")]);
-    wait_until("the policy of the same name in the newer group replaces it", LATE, || verdicts() == [false, true]);
+    wait_until("the policy of the same name in the newer group replaces it", NEW_KIND_TIMEOUT, || {
+        verdicts() == [false, true]
+    });
     let delete = ["delete", "networkpolicies.projectcalico.org", "to-web"];
     run(&mut agents.control().kubectl(&delete)).unwrap();
-    wait_until("the policy in the older group is enforced again", CATCH_UP, || verdicts() == [true, false]);
+    wait_until("the policy in the older group is enforced again", SYNC_TIMEOUT, || {
+        verdicts() == [true, false]
+    });
 
     let foe = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "foe"}}});
     let accept = json!({"action": "Accept", "from": [{"pods": foe}]});
     let subject = json!({"namespaces": {}});
     let spec = json!({"tier": "Admin", "priority": 1, "subject": subject, "ingress": [accept]});
     write(&[global("ClusterNetworkPolicy", "policy.networking.k8s.io/v1alpha2", &spec)]);
-    wait_until("the ClusterNetworkPolicy also allows the foe", LATE, || verdicts() == [true, true]);
+    wait_until("the ClusterNetworkPolicy also allows the foe", NEW_KIND_TIMEOUT, || {
+        verdicts() == [true, true]
+    });
 
     let closed = json!({"tier": "first", "selector": "app == 'web'", "ingress": [{"action": "Deny"}]});
     let calico = "projectcalico.org/v3";
     write(&[global("Tier", calico, &json!({"order": 1})), global("GlobalNetworkPolicy", calico, &closed)]);
-    wait_until("the first tier denies both pods", LATE, || verdicts() == [false, false]);
+    wait_until("the first tier denies both pods", NEW_KIND_TIMEOUT, || verdicts() == [false, false]);
 }
 
 #[test]
-fn policies_of_late_kinds_hold_and_count_once_under_two_groups() {
-    on_newest("policies", &RANGES, &[], judge_by_late_kinds);
+fn late_kinds_are_enforced_and_deduplicated_across_api_groups() {
+    on_newest("policies", &RANGES, &[], check_policies_of_late_kinds);
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
-fn policies_of_late_kinds_hold_on_kubernetes_1_20() {
-    on_1_20("policies", &RANGES, judge_by_late_kinds);
+fn late_kinds_are_enforced_on_kubernetes_1_20() {
+    on_1_20("policies", &RANGES, check_policies_of_late_kinds);
 }
 
 /// Returns a minimal CRD for another project's policy kind.
@@ -121,25 +127,25 @@ fn admin_policies_select_pods_and_nodes() {
             spec["subject"] = json!({"namespaces": {}});
             let object =
                 json!({"apiVersion": VERSION, "kind": kind, "metadata": {"name": "default"}, "spec": spec});
-            wait_until("the kind is served", CATCH_UP, || {
+            wait_until("the kind is served", SYNC_TIMEOUT, || {
                 agents.write(std::slice::from_ref(&object)).is_ok()
             });
         };
         let verdicts = || ["friend", "foe"].map(|pod| connects(agents, pod, web));
         write(KINDS[1], json!({"ingress": [{"action": "Deny", "from": [{"namespaces": {}}]}]}));
-        wait_until("the baseline denies both pods", LATE, || verdicts() == [false, false]);
+        wait_until("the baseline denies both pods", NEW_KIND_TIMEOUT, || verdicts() == [false, false]);
 
         let friend = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "friend"}}});
         let ingress = json!([{"action": "Allow", "from": [{"pods": friend}]}]);
         let egress = json!([{"action": "Deny", "to": [{"nodes": {"matchLabels": {"role": "vault"}}}]}]);
         write(KINDS[0], json!({"priority": 1, "ingress": ingress, "egress": egress}));
-        wait_until("the admin policy allows one pod", LATE, || verdicts() == [true, false]);
+        wait_until("the admin policy allows one pod", NEW_KIND_TIMEOUT, || verdicts() == [true, false]);
         let n2 = Path::new(tartan_kernel::netns::DIRECTORY).join(agents.name().netns("n2"));
         let _listener = inside(&n2, || TcpListener::bind("172.30.0.3:80")).unwrap();
         let reaches_n2 = || connects(agents, "web", [172, 30, 0, 3].into());
-        wait_until("the pod reaches the other node", CATCH_UP, reaches_n2);
+        wait_until("the pod reaches the other node", SYNC_TIMEOUT, reaches_n2);
         run(&mut agents.control().kubectl(&["label", "node", "n2", "role=vault"])).unwrap();
-        wait_until("the node is selected", CATCH_UP, || !reaches_n2());
+        wait_until("the node is selected", SYNC_TIMEOUT, || !reaches_n2());
     });
 }
 
@@ -150,7 +156,7 @@ fn connects(agents: &Agents, pod: &str, to: IpAddr) -> bool {
 }
 
 #[test]
-fn policies_of_istio_hold_in_a_network_with_a_mesh() {
+fn istio_policies_are_enforced_in_a_service_mesh() {
     on_newest("istio", &RANGES, &["serviceMesh=true"], |agents| {
         // Istio before 1.22 serves only this version.
         agents
@@ -169,19 +175,21 @@ fn policies_of_istio_hold_in_a_network_with_a_mesh() {
                 "rules": [{"from": [{"source": {"ipBlocks": [friend]}}]}],
             },
         });
-        wait_until("the kind is served", CATCH_UP, || agents.write(std::slice::from_ref(&policy)).is_ok());
+        wait_until("the kind is served", SYNC_TIMEOUT, || {
+            agents.write(std::slice::from_ref(&policy)).is_ok()
+        });
         let verdicts = || ["friend", "foe"].map(|pod| connects(agents, pod, web));
-        wait_until("the policy is enforced", LATE, || verdicts() == [true, false]);
+        wait_until("the policy is enforced", NEW_KIND_TIMEOUT, || verdicts() == [true, false]);
         assert!(answers(&netns(agents, "foe"), web), "Istio policies apply only to TCP");
         run(&mut agents.control().kubectl(&["delete", "authorizationpolicies", "to-web"])).unwrap();
-        wait_until("both pods are allowed again", CATCH_UP, || verdicts() == [true; 2]);
+        wait_until("both pods are allowed again", SYNC_TIMEOUT, || verdicts() == [true; 2]);
     });
 }
 
 /// The example in `docs/examples/tiers` must give the same verdicts as with the other stores (see
 /// `lab/scenarios/tests/policy/tiers.rs`).
 #[test]
-fn an_example_of_tiers_has_the_verdicts_of_every_store() {
+fn tiers_example_gives_the_same_verdicts_as_other_stores() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/examples/tiers");
     let read = |path: PathBuf| -> Vec<Value> {
         serde_saphyr::from_multiple(&fs::read_to_string(path).unwrap()).unwrap()
@@ -199,7 +207,7 @@ fn an_example_of_tiers_has_the_verdicts_of_every_store() {
     others.extend(accounts);
     on_newest("tiers", &RANGES, &[], |agents| {
         agents.write(&definitions()).unwrap();
-        wait_until("the kinds are served", CATCH_UP, || agents.write(&others).is_ok());
+        wait_until("the kinds are served", SYNC_TIMEOUT, || agents.write(&others).is_ok());
         for (pod, node) in pods.iter().zip(["n1", "n2"].into_iter().cycle()) {
             let metadata = &pod["metadata"];
             let [namespace, name] = ["namespace", "name"].map(|key| metadata[key].as_str().unwrap());
@@ -222,7 +230,7 @@ fn an_example_of_tiers_has_the_verdicts_of_every_store() {
         let expected = folder.join("tests/verdicts.yaml");
         let words = ["--lab", &lab, "--node", "n1", "policy", "test", expected.to_str().unwrap()];
         let test = || run_program("tartan", words);
-        holds_within(CATCH_UP, || test().code == 0);
+        holds_within(SYNC_TIMEOUT, || test().code == 0);
         test().ok();
     });
 }

@@ -9,10 +9,10 @@ use tartan_netlab::matrix::{self, Protocol, Question};
 use tartan_scenarios::{inside, lock, wait_until};
 
 /// Timeout for the reply to one datagram, and (below) the number of attempts. On a busy machine a single reply may be late.
-const ANSWER: Duration = Duration::from_millis(50);
-const QUESTIONS: usize = 5;
+const REPLY_TIMEOUT: Duration = Duration::from_millis(50);
+const MAX_ATTEMPTS: usize = 5;
 /// Maximum time for agents to apply a change in the API, while the clusters of other tests run in parallel.
-pub(crate) const CATCH_UP: Duration = Duration::from_secs(20);
+pub(crate) const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pod CIDRs of two nodes.
 pub(crate) const RANGES: [&[&str]; 2] = [&["10.244.1.0/24"], &["10.244.2.0/24"]];
 
@@ -43,7 +43,7 @@ pub(crate) fn run(name: &str, setup: Setup<'_>, test: impl Fn(&Agents)) {
 #[track_caller]
 pub(crate) fn wait_until_full(agents: &Agents) {
     let question = Question { protocol: Protocol::Tcp, port: 80, family: None, network: None };
-    wait_until("the matrix is full", CATCH_UP, || {
+    wait_until("the matrix is full", SYNC_TIMEOUT, || {
         matrix::of_lab(agents.name(), &question).unwrap().is_full()
     });
 }
@@ -59,10 +59,10 @@ pub(crate) fn answers(from: &Path, to: IpAddr) -> bool {
     inside(from, || {
         let any: IpAddr = if to.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
         let socket = UdpSocket::bind((any, 0)).unwrap();
-        socket.set_read_timeout(Some(ANSWER)).unwrap();
+        socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
         socket.connect((to, 80)).unwrap();
         // Sending can fail because the route may not exist yet.
         let is_answered = |_| socket.send(b"?").is_ok() && socket.recv(&mut [0; 512]).is_ok();
-        (0..QUESTIONS).any(is_answered)
+        (0..MAX_ATTEMPTS).any(is_answered)
     })
 }

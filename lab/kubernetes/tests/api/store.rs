@@ -34,7 +34,7 @@ fn program(name: &str, source: &str) -> PathBuf {
 }
 
 /// Runs the tests of each binary in `PROGRAMS` against the lab's API server.
-fn pass_on(agents: &Agents) {
+fn run_test_binaries(agents: &Agents) {
     let config = agents.control().folder().join("admin.conf");
     for (name, source, modules) in PROGRAMS {
         let mut command = Command::new("ip");
@@ -47,11 +47,11 @@ fn pass_on(agents: &Agents) {
 
 #[test]
 fn clients_and_agents_pass_their_tests_on_the_newest_server() {
-    on_newest("store", &[], &[], pass_on);
+    on_newest("store", &[], &[], run_test_binaries);
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn clients_and_agents_pass_their_tests_on_kubernetes_1_20() {
-    on_1_20("store", &[], pass_on);
+    on_1_20("store", &[], run_test_binaries);
 }

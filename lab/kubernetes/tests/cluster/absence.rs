@@ -10,7 +10,7 @@ use crate::common::{Restore, Shared};
 
 /// The environment variable that sets how long the agent stays down, in seconds (default 60). Kubernetes evicts pods after 300
 /// s.
-const TERM: &str = "TARTAN_ABSENCE";
+const ABSENCE_VARIABLE: &str = "TARTAN_ABSENCE";
 
 #[test]
 fn a_node_without_its_agent_keeps_its_pods_and_is_listed() {
@@ -50,7 +50,8 @@ fn a_node_without_its_agent_keeps_its_pods_and_is_listed() {
 
     let (is_healthy, reason) = cluster.condition("n1", "AgentNotRunning");
     assert!(!is_healthy, "{reason}");
-    let term = Duration::from_secs(std::env::var(TERM).map_or(60, |seconds| seconds.parse().unwrap()));
+    let term =
+        Duration::from_secs(std::env::var(ABSENCE_VARIABLE).map_or(60, |seconds| seconds.parse().unwrap()));
     let is_tainted = holds_within(term.saturating_sub(begin.elapsed()), || {
         std::thread::sleep(Duration::from_secs(1));
         cluster.ok(&["get", "node", "n1", "--output=jsonpath={.spec.taints}"]).contains("NoExecute")

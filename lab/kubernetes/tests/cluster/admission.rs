@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tartan_kubernetes::NAMESPACE;
 use tartan_scenarios::wait_until;
 
-use crate::common::{PATIENCE, Restore, Shared};
+use crate::common::{Restore, Shared, WAIT_TIMEOUT};
 
 const AGENTS: &str = "system:serviceaccount:tartan-system:tartan";
 
@@ -89,7 +89,7 @@ fn an_agent_can_change_only_its_own_node() {
     let network =
         json!({"apiVersion": "tartan.dev/v1alpha1", "kind": "ClusterNetwork", "metadata": {"name": "a"}});
     assert_refused(agent.create(&network), policy);
-    wait_until("agents have recorded the network", PATIENCE, || {
+    wait_until("agents have recorded the network", WAIT_TIMEOUT, || {
         cluster.json(&["get", "clusternetwork", "default"]).to_string().contains("LastAccepted")
     });
     let record = json!({"type": "LastAccepted", "status": "True", "observedGeneration": 0, "message": "{}"});
@@ -118,7 +118,7 @@ fn an_agent_can_change_only_its_own_node() {
 
     let pods = cluster.namespace("admission");
     pods.pods(&["one@n2"]);
-    wait_until("n2 has published its pod", PATIENCE, || {
+    wait_until("n2 has published its pod", WAIT_TIMEOUT, || {
         cluster.kubectl(&["get", "nodeendpoints", "n2"]).is_ok()
     });
     for kind in ["nodestate", "nodeendpoints"] {

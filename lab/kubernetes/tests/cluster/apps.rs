@@ -10,7 +10,7 @@ use crate::common::apps::run_applications;
 const REPLICAS: &str = "TARTAN_REPLICAS";
 
 #[test]
-fn pods_reach_each_other_and_services_lead_to_them() {
+fn pods_are_reachable_directly_and_through_services() {
     let Some(cluster) = Shared::find() else { return };
     let pools = json!([{"cidr": PODS[0], "blockSize": 24}, {"cidr": PODS[1], "blockSize": 64}]);
     assert_eq!(cluster.network()["pools"], pools, "the pools are the cluster's ranges");

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 use tartan_scenarios::wait_until;
 
-use crate::common::{PATIENCE, Restore, Shared, ask};
+use crate::common::{Restore, Shared, WAIT_TIMEOUT, ask};
 
 const DEFINITIONS: &str = include_str!("../../../../deploy/calico-crds.yaml");
 const STAGED: &str = "stagedkubernetesnetworkpolicies.projectcalico.org";
@@ -35,7 +35,7 @@ fn promoted_suggestions_keep_a_node_port_and_dns_working() {
     let [n1, n2] = cluster.nodes();
     let [first, second] = [&n1, &n2].map(|node| cluster.addresses(node).unwrap()[0]);
     let works = |from: &std::path::Path, address, port| {
-        wait_until(&format!("{address} port {port} answers"), PATIENCE, || {
+        wait_until(&format!("{address} port {port} answers"), WAIT_TIMEOUT, || {
             ask(from, address, port).is_some()
         });
     };
@@ -51,7 +51,7 @@ fn promoted_suggestions_keep_a_node_port_and_dns_working() {
     cluster
         .apply(&cluster.ok(&["tartan", "policy", "suggest", "-n", "guide", "--default-deny", "--staged"]))
         .unwrap();
-    wait_until("the agents have the staged policies", PATIENCE, || {
+    wait_until("the agents have the staged policies", WAIT_TIMEOUT, || {
         cluster
             .ok(&["tartan", "flows", "-n", "guide", "-o", "json"])
             .contains(r#""staged_verdict":"allowed""#)
@@ -60,7 +60,7 @@ fn promoted_suggestions_keep_a_node_port_and_dns_working() {
     assert!(cluster.ok(&["tartan", "policy", "promote"]).contains("guide/default-deny enforced"));
     assert_eq!(cluster.json(&["get", STAGED, "--all-namespaces"])["items"], json!([]));
 
-    wait_until("the quiet pod is isolated", PATIENCE, || ask(&pods[2].netns, service[0], 80).is_none());
+    wait_until("the quiet pod is isolated", WAIT_TIMEOUT, || ask(&pods[2].netns, service[0], 80).is_none());
     // Traffic was observed only on the first of these paths, but the suggested policies must allow all three.
     for (from, through) in [(&n2, first), (&n1, second), (&n2, second)] {
         works(&from.netns(), through, NODE_PORT);

@@ -4,12 +4,12 @@
 use tartan_kubernetes::{NAMESPACE, run};
 use tartan_scenarios::holds_within;
 
-use crate::common::{PATIENCE, Restore, Shared};
+use crate::common::{Restore, Shared, WAIT_TIMEOUT};
 
 #[test]
 fn degraded_nodes_are_listed_and_leave_their_node_states_alone() {
     let Some(cluster) = Shared::find() else { return };
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
     let ignore_probes = |value: u8| {
         let script = format!(
             "cd /proc/sys/net; echo {value} > ipv4/icmp_echo_ignore_all; echo {value} > ipv6/icmp/echo_ignore_all"
@@ -34,11 +34,11 @@ fn degraded_nodes_are_listed_and_leave_their_node_states_alone() {
 
     let restore = Restore(|| ignore_probes(0));
     ignore_probes(1);
-    assert!(holds_within(PATIENCE, || degraded() >= others && leases() >= others), "{} Leases", leases());
+    assert!(holds_within(WAIT_TIMEOUT, || degraded() >= others && leases() >= others), "{} Leases", leases());
     let states = cluster.ok(&["get", "nodestates", "--output=json"]);
     assert!(states.contains("omitsDegradations") && !states.contains("PeerNotAnswering"), "{states}");
 
     drop(restore);
-    assert!(holds_within(PATIENCE, || leases() == 0 && degraded() == 0), "{} Leases", leases());
-    cluster.wait_until_well();
+    assert!(holds_within(WAIT_TIMEOUT, || leases() == 0 && degraded() == 0), "{} Leases", leases());
+    cluster.wait_until_healthy_cluster();
 }

@@ -9,7 +9,7 @@ use tartan_kubernetes::{PLAIN, RunningPod};
 use tartan_scenarios::envoy::{Caller, Pki, VERSIONS, cached, config};
 use tartan_scenarios::wait_until;
 
-use crate::common::{PATIENCE, Shared};
+use crate::common::{Shared, WAIT_TIMEOUT};
 
 const DEFINITIONS: &str = include_str!("../../../../deploy/calico-crds.yaml");
 const POLICIES: &str = "networkpolicies.projectcalico.org";
@@ -124,18 +124,18 @@ fn a_proxy_in_a_pod_asks_the_agent_of_its_node() {
         let mut caller = Caller::connect(&client.netns, server, Some((&pki, "client"))).ok()?;
         caller.request(method, path, &[]).ok()
     };
-    wait_until("the policy is enforced", PATIENCE, || ask(&friend, "GET", "/") == Some(403));
+    wait_until("the policy is enforced", WAIT_TIMEOUT, || ask(&friend, "GET", "/") == Some(403));
     let requests =
         [("GET", "/projects/calico"), ("GET", "/users/1"), ("POST", "/users/1"), ("GET", "/users-of-others")];
     let statuses = requests.map(|(method, path)| ask(&friend, method, path));
     assert_eq!(statuses, [200, 200, 403, 403].map(Some));
     assert_eq!(ask(&foe, "GET", "/users/1"), None, "the kernel blocks other clients");
-    wait_until("the kubelet's requests pass whatever the policy says", PATIENCE, || {
+    wait_until("the kubelet's requests pass whatever the policy says", WAIT_TIMEOUT, || {
         let log = pods.ok(&["logs", "web", "--container=envoy"]);
         log.rsplit_once(" 403 ").is_some_and(|(_, later)| later.contains("GET /healthz 200 "))
     });
     drop(mesh);
-    wait_until("the policy is removed with its CRD", PATIENCE, || {
+    wait_until("the policy is removed with its CRD", WAIT_TIMEOUT, || {
         cluster.kubectl(&["tartan", "status"]).is_ok_and(|status| !status.contains("networkpolic"))
     });
 }

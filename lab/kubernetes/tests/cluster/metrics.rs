@@ -24,7 +24,7 @@ subjects: [{kind: ServiceAccount, name: reader, namespace: metrics}]
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
-fn metrics_are_served_to_those_whom_the_api_allows() {
+fn metrics_are_served_only_to_authorized_accounts() {
     let Some(cluster) = Shared::find() else { return };
     let accounts = cluster.namespace("metrics");
     let install = |flags: &[&str]| {

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tartan_kubernetes::run;
 use tartan_scenarios::holds_within;
 
-use crate::common::{PATIENCE, Shared};
+use crate::common::{Shared, WAIT_TIMEOUT};
 
 /// CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN (capabilities(7)).
 const CAPABILITIES: u64 = 1 << 10 | 1 << 12 | 1 << 13 | 1 << 21;
@@ -16,7 +16,7 @@ const CAPABILITIES: u64 = 1 << 10 | 1 << 12 | 1 << 13 | 1 << 21;
 const RARE: [&str; 7] =
     ["addressblocks", "blockaffinities", "delete", "endpoints", "events", "get", "services"];
 /// The prefix of the pseudo-resources for tiered policies. Only Calico's own API server checks permissions on them.
-const OF_TIERS: &str = "tier.";
+const TIER_PREFIX: &str = "tier.";
 
 #[test]
 fn agents_have_four_capabilities() {
@@ -38,7 +38,7 @@ fn agents_have_four_capabilities() {
 }
 
 #[test]
-fn usual_rights_in_the_api_are_used() {
+fn agents_use_all_their_common_api_permissions() {
     let Some(cluster) = Shared::find() else { return };
     // The audit log already has the agents' startup requests. Trigger the remaining ones: publishing a pod, and checking which
     // nodes are alive.
@@ -53,7 +53,7 @@ fn usual_rights_in_the_api_are_used() {
     let granted: Vec<Right> = rules.flat_map(Right::in_rule).collect();
     let log = cluster.control().folder().join("audit.log");
     let mut unused = Vec::new();
-    holds_within(PATIENCE, || {
+    holds_within(WAIT_TIMEOUT, || {
         let log = fs::read_to_string(&log).unwrap();
         // The last line may be incomplete.
         let requests = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -76,7 +76,7 @@ impl Right {
     fn in_rule(rule: &Value) -> Vec<Right> {
         let texts = |key: &str| -> Vec<String> {
             let list = rule[key].as_array().into_iter().flatten().map(|text| text.as_str().unwrap());
-            let is_usual = |text: &&str| !RARE.contains(text) && !text.starts_with(OF_TIERS);
+            let is_usual = |text: &&str| !RARE.contains(text) && !text.starts_with(TIER_PREFIX);
             list.filter(is_usual).map(str::to_owned).collect()
         };
         let (groups, verbs) = (texts("apiGroups"), texts("verbs"));

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 use tartan_scenarios::wait_until;
 
-use crate::common::{PATIENCE, Restore, Shared};
+use crate::common::{Restore, Shared, WAIT_TIMEOUT};
 
 const CONFLIST: &str = "/etc/cni/net.d/10-tartan.conflist";
 
@@ -21,7 +21,7 @@ fn another_networks_conflist_makes_the_node_unhealthy() {
     let checked = cluster.kubectl(&["tartan", "check", "--node", "n1"]);
     drop(restore);
     assert!(!is_healthy && message.contains(path) && checked.is_err(), "{message}");
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
 }
 
 #[test]
@@ -43,10 +43,10 @@ fn a_new_agent_restores_loopback_and_keeps_chained_plugins() {
     assert!(!is_healthy && message.contains("/opt/cni/bin/loopback"), "{message}");
 
     drop(replace);
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
     assert_eq!(read(), chained);
     node.shell("rm /etc/cni/net.d/*").unwrap();
-    wait_until("the agent restores the file", PATIENCE, || file.exists());
+    wait_until("the agent restores the file", WAIT_TIMEOUT, || file.exists());
     assert_eq!(read(), chained);
     let pods = cluster.namespace("chained");
     pods.pods(&["one@n2"]);

@@ -3,7 +3,7 @@
 use tartan_kubernetes::PLAIN;
 use tartan_scenarios::wait_until;
 
-use crate::common::{PATIENCE, Shared};
+use crate::common::{Shared, WAIT_TIMEOUT};
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
@@ -15,17 +15,17 @@ fn addresses_of_abandoned_sandboxes_are_released() {
     for reboots in [false, true] {
         node.shell("rm /opt/cni/bin/loopback").unwrap();
         pods.ok(&["run", "failed", "--image", PLAIN, r#"--overrides={"spec":{"nodeName":"n2"}}"#]);
-        wait_until("a failed sandbox has an address", PATIENCE, has_address);
+        wait_until("a failed sandbox has an address", WAIT_TIMEOUT, has_address);
         pods.ok(&["delete", "pod", "failed", "--force"]);
         if reboots {
             cluster.reboot(&node).unwrap();
         } else {
             // Delete the network namespaces while the agent is running and the loopback plugin is still missing.
             node.shell("ip -all netns delete").unwrap();
-            wait_until("the address is released", PATIENCE, || !has_address());
+            wait_until("the address is released", WAIT_TIMEOUT, || !has_address());
             cluster.replace_agent("n2");
         }
-        cluster.wait_until_well();
+        cluster.wait_until_healthy_cluster();
         assert!(!has_address());
     }
 }

@@ -7,14 +7,14 @@ use tartan_kubernetes::{PLAIN, RunningPod};
 use tartan_scenarios::policies::only_from;
 use tartan_scenarios::wait_until;
 
-use crate::common::{PATIENCE, Shared, ask};
+use crate::common::{Shared, WAIT_TIMEOUT, ask};
 
 /// The manifest of the static pod, in the directory that the kubelet watches.
 const FILE: &str = "/etc/kubernetes/manifests/web.yaml";
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
-fn static_pods_are_judged_by_their_labels() {
+fn policies_match_static_pods_by_label() {
     let Some(cluster) = Shared::find() else { return };
     let pods = cluster.namespace("fixed");
     let policy = only_from("web", &["friend"]);
@@ -31,12 +31,12 @@ fn static_pods_are_judged_by_their_labels() {
     let is_it = |pod: &RunningPod| pod.name.name.as_str() == "web-n1";
     // Listing pods can fail while a pod is terminating.
     let runs = || cluster.running("fixed").ok().map(|pods| pods.iter().any(is_it));
-    wait_until("the static pod runs", PATIENCE, || runs() == Some(true));
+    wait_until("the static pod runs", WAIT_TIMEOUT, || runs() == Some(true));
     let web = pods.running("web-n1");
     web.answer().unwrap();
     let verdicts = || [&friend, &foe].map(|pod| ask(&pod.netns, web.addresses[0], 80).is_some());
-    wait_until("the policy is enforced", PATIENCE, || verdicts() == [true, false]);
+    wait_until("the policy is enforced", WAIT_TIMEOUT, || verdicts() == [true, false]);
     // Remove the static pod first, or its namespace cannot be deleted.
     fs::remove_file(file).unwrap();
-    wait_until("the static pod has ended", PATIENCE, || runs() == Some(false));
+    wait_until("the static pod has ended", WAIT_TIMEOUT, || runs() == Some(false));
 }

@@ -31,5 +31,5 @@ fn a_rolling_update_applies_named_keys_keeps_edits_and_loses_no_packet() {
     assert!(is_healthy && message.contains(r#"'{"spec":{"mtu":1380}}'"#), "{message}");
     assert!(cluster.condition("n1", "ManifestOmitsSettings").1.contains(r#"'{"spec":{"preset":null}}'"#));
     cluster.edit_network(&json!({"mtu": 1380}));
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
 }

@@ -9,7 +9,7 @@ use tartan_model::Family;
 use tartan_netlab::matrix::{self, Protocol, Question};
 use tartan_scenarios::wait_until;
 
-use super::{PATIENCE, Shared, ask};
+use super::{Shared, WAIT_TIMEOUT, ask};
 
 const NODE_PORT: u16 = 30_080;
 const HOST_PORT: u16 = 18_080;
@@ -42,7 +42,7 @@ pub(crate) fn run_applications(cluster: &Shared, count: usize) {
     let leads_to = |pods: &[RunningPod], from: &std::path::Path, address: IpAddr, port: u16| {
         wait_until(
             &format!("{address} port {port} reaches a pod from {}", from.display()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 ask(from, address, port).is_some_and(|answer| {
                     pods.iter().any(|pod| answer.starts_with(&format!("{} ", pod.name)))

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tartan_kubernetes::{Node, PLAIN, RunningPod};
 use tartan_scenarios::{Capture, wait_until};
 
-use super::{Namespace, PATIENCE, Shared, ask, webhook};
+use super::{Namespace, Shared, WAIT_TIMEOUT, ask, webhook};
 
 const NAMESPACE: &str = "everyday";
 const NODE_PORT: u16 = 30_081;
@@ -39,14 +39,14 @@ impl Everyday<'_> {
     /// Runs all checks without a policy, and then with one.
     pub(crate) fn check(&self, is_encrypted: bool) {
         let is_open = || ask(&self.client.netns, self.web.addresses[0], 81).is_some();
-        wait_until("no policy applies", PATIENCE, is_open);
+        wait_until("no policy applies", WAIT_TIMEOUT, is_open);
         self.check_once(is_encrypted);
         let enforces = self.cluster.network()["preset"] != "flannel";
         if !enforces {
             self.cluster.edit_network(&json!({"policy": true}));
         }
         self.cluster.apply(&policy().to_string()).unwrap();
-        wait_until("the policy applies", PATIENCE, || !is_open());
+        wait_until("the policy applies", WAIT_TIMEOUT, || !is_open());
         self.check_once(is_encrypted);
         self.namespace.ok(&["delete", "networkpolicy", "all"]);
         if !enforces {
@@ -73,7 +73,7 @@ impl Everyday<'_> {
         ["client", "web"]
             .into_iter()
             .for_each(|pod| self.cluster.wait_for_name(NAMESPACE, pod, &self.service));
-        wait_until("the API server calls the webhook", PATIENCE, || {
+        wait_until("the API server calls the webhook", WAIT_TIMEOUT, || {
             let create = ["--namespace", NAMESPACE, "create", "configmap", "any", "--dry-run=server"];
             self.cluster.kubectl(&create).is_err_and(|error| format!("{error:#}").contains(webhook::REFUSAL))
         });
@@ -92,7 +92,7 @@ impl Everyday<'_> {
 
     #[track_caller]
     fn wait_for_answer(&self, from: &Path, address: IpAddr, port: u16) {
-        wait_until(&format!("{address} port {port} answers {}", from.display()), PATIENCE, || {
+        wait_until(&format!("{address} port {port} answers {}", from.display()), WAIT_TIMEOUT, || {
             ask(from, address, port).is_some_and(|answer| answer.starts_with(&format!("{} ", self.web.name)))
         });
     }

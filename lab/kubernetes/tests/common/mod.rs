@@ -21,9 +21,9 @@ use tartan_scenarios::{Lock, holds_within, inside, lock, wait_until};
 /// each test starts its own cluster.
 const SHARED: &str = "TARTAN_KUBERNETES";
 /// Timeout for connecting to a pod, and for reading its reply.
-const ANSWER: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// General timeout for waits, long enough for pods to start on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A test's handle to a cluster, which is either shared with other tests or private.
 pub(crate) struct Shared {
@@ -83,7 +83,7 @@ impl Shared {
     #[track_caller]
     pub(crate) fn condition(&self, node: &str, code: &str) -> (bool, String) {
         let mut found = None;
-        wait_until(&format!("{node} reports {code}"), PATIENCE, || {
+        wait_until(&format!("{node} reports {code}"), WAIT_TIMEOUT, || {
             let status = &self.json(&["tartan", "status"])[node];
             let condition =
                 status["conditions"].as_array().into_iter().flatten().find(|it| it["code"] == code);
@@ -97,9 +97,9 @@ impl Shared {
     /// Waits until no node reports a condition, except `IpsecUnusable` and `ManifestOmitsSettings`, which are expected in the
     /// lab.
     #[track_caller]
-    pub(crate) fn wait_until_well(&self) {
+    pub(crate) fn wait_until_healthy_cluster(&self) {
         let mut status = Value::Null;
-        let is_well = holds_within(PATIENCE, || {
+        let is_well = holds_within(WAIT_TIMEOUT, || {
             status = self.json(&["tartan", "status"]);
             let is_well = |conditions: &Vec<Value>| {
                 conditions
@@ -162,7 +162,7 @@ impl Shared {
     /// Waits until traffic between all nodes is encrypted.
     #[track_caller]
     pub(crate) fn wait_until_encrypted(&self) {
-        wait_until("all peers are encrypted", PATIENCE, || {
+        wait_until("all peers are encrypted", WAIT_TIMEOUT, || {
             let peers = self.json(&["tartan", "peers"]);
             let rows = peers.as_object().into_iter().flatten().flat_map(|(_, rows)| rows.as_array().unwrap());
             rows.filter(|row| row["sealed"] == true).count() == 6
@@ -173,7 +173,7 @@ impl Shared {
     #[track_caller]
     pub(crate) fn end_encryption(&self) {
         self.edit_network(&serde_json::json!({"encryption": "off"}));
-        wait_until("no node uses the sleeve", PATIENCE, || {
+        wait_until("no node uses the sleeve", WAIT_TIMEOUT, || {
             let peers = self.json(&["tartan", "peers"]);
             let rows = peers.as_object().into_iter().flatten().flat_map(|(_, rows)| rows.as_array().unwrap());
             rows.filter(|row| row["path"] == "vxlan" || row["path"] == "direct").count() == 6
@@ -184,7 +184,7 @@ impl Shared {
     #[track_caller]
     pub(crate) fn wait_for_name(&self, namespace: &str, pod: &str, addresses: &[IpAddr]) {
         let name = format!("web.{namespace}.svc.cluster.local");
-        wait_until("the Service's name resolves", PATIENCE, || {
+        wait_until("the Service's name resolves", WAIT_TIMEOUT, || {
             let lookup = ["--namespace", namespace, "exec", pod, "--", "nslookup", &name];
             let answer = self.control().kubectl(&lookup).output().unwrap().stdout;
             addresses
@@ -216,7 +216,7 @@ impl Shared {
     pub(crate) fn namespace(&self, name: &'static str) -> Namespace<'_> {
         self.ok(&["create", "namespace", name]);
         // Pods cannot be created until the namespace has its default service account.
-        wait_until("the namespace has its service account", PATIENCE, || {
+        wait_until("the namespace has its service account", WAIT_TIMEOUT, || {
             self.kubectl(&["get", "serviceaccount", "default", "--namespace", name]).is_ok()
         });
         Namespace { cluster: self, name }
@@ -317,8 +317,8 @@ impl Drop for Namespace<'_> {
 /// client's address. Returns `None` on failure or timeout.
 pub(crate) fn ask(from: &Path, address: IpAddr, port: u16) -> Option<String> {
     inside(from, || {
-        let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, port), ANSWER).ok()?;
-        stream.set_read_timeout(Some(ANSWER)).ok()?;
+        let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, port), REPLY_TIMEOUT).ok()?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT)).ok()?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).ok()?;
         Some(answer)

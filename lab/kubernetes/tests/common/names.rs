@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tartan_scenarios::lookups::{only_names, serve_echo};
 use tartan_scenarios::{run_command, wait_until};
 
-use super::{PATIENCE, Restore, Shared};
+use super::{Restore, Shared, WAIT_TIMEOUT};
 
 const DEFINITIONS: &str = include_str!("../../../../deploy/calico-crds.yaml");
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/common/connect.c");
@@ -50,9 +50,9 @@ pub(crate) fn check_rules_by_name(cluster: &Shared) {
                 ["--namespace=names", "exec", compiler, "--", "/tmp/connect", name, &PORT.to_string()];
             cluster.control().kubectl(&words).output().unwrap().status.code()
         };
-        wait_until("the server answers without a policy", PATIENCE, || connect("host") == Some(0));
+        wait_until("the server answers without a policy", WAIT_TIMEOUT, || connect("host") == Some(0));
         apply(only_names(compiler, &["api.names.svc.cluster.local"]), compiler);
-        wait_until("the server's other name is denied", PATIENCE, || connect("host") == Some(2));
+        wait_until("the server's other name is denied", WAIT_TIMEOUT, || connect("host") == Some(2));
         assert_eq!(connect("api"), Some(0), "{compiler}");
     }
 }

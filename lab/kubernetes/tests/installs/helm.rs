@@ -12,7 +12,7 @@ use crate::common::{Shared, ask};
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
 /// The default values of an earlier chart version, which had no settings for directories and ports, and always set a preset.
 const EARLIER_VALUES: &str =
-    "{image: 'tartan:0.3.0-dev', interface: '', secrets: [], metrics: false, network: {preset: flannel}}";
+    "{image: 'tartan:0.3.0', interface: '', secrets: [], metrics: false, network: {preset: flannel}}";
 
 fn helm(cluster: &Shared, words: &[&str]) {
     run(&mut cluster.control().helm(words)).unwrap_or_else(|error| panic!("{error:#}"));
@@ -27,7 +27,7 @@ fn cluster_with_image() -> Option<Shared> {
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
-fn the_chart_installs_beside_a_secret_and_upgrades_only_named_keys() {
+fn chart_installs_with_an_existing_secret_and_upgrades_only_given_keys() {
     let Some(cluster) = cluster_with_image() else { return };
     let refused =
         run(&mut cluster.control().helm(&["template", "tartan", CHART, "--set=network.mtu=banana"]));
@@ -46,7 +46,7 @@ fn the_chart_installs_beside_a_secret_and_upgrades_only_named_keys() {
     helm(&cluster, &["upgrade", "tartan", CHART, "--set=network.mtu=1300"]);
     expected["mtu"] = json!(1300);
     assert_eq!(cluster.network(), expected);
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_held_change_fails_the_upgrade_and_a_rollback_restores_the_settings() {
     assert!(ask(&one.netns, two.addresses[0], 80).is_some());
     helm(&cluster, &["rollback", "tartan", "1", "--wait"]);
     assert_eq!(cluster.network(), first);
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
 
     upgrade(&["--set=network.mtu=1300"]).unwrap();
     upgrade(&[]).unwrap();

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tartan_kubernetes::{Families, NAMESPACE, Options, run};
 use tartan_scenarios::wait_until;
 
-use crate::common::{PATIENCE, Shared, ask};
+use crate::common::{Shared, WAIT_TIMEOUT, ask};
 
 /// The BIRD configuration of the nodes' gateway, which balances each prefix over all nodes that announce it (ECMP).
 const ROUTER: &str = "router id 192.0.2.1; protocol device {}
@@ -42,12 +42,12 @@ fn addresses(cluster: &Shared, name: &str) -> Vec<IpAddr> {
 
 /// Waits until the Service has an address in each IP family and the outside client can reach both. Returns the addresses.
 #[track_caller]
-fn reached(cluster: &Shared, name: &str) -> Vec<IpAddr> {
-    wait_until(&format!("{name} has addresses"), PATIENCE, || addresses(cluster, name).len() == 2);
+fn wait_until_reachable(cluster: &Shared, name: &str) -> Vec<IpAddr> {
+    wait_until(&format!("{name} has addresses"), WAIT_TIMEOUT, || addresses(cluster, name).len() == 2);
     let client = Path::new(tartan_kernel::netns::DIRECTORY).join(cluster.name().netns("outside"));
     let all = addresses(cluster, name);
     for address in &all {
-        wait_until(&format!("{name} answers at {address}"), PATIENCE, || {
+        wait_until(&format!("{name} answers at {address}"), WAIT_TIMEOUT, || {
             ask(&client, *address, 80).is_some_and(|answer| answer.starts_with("lb/web "))
         });
     }
@@ -104,9 +104,11 @@ fn services_get_addresses_that_routers_learn() {
         &json!({}),
         &[("externalTrafficPolicy", "Local"), ("loadBalancerClass", "calico")],
     );
-    let (first, local) = (reached(&cluster, "first"), reached(&cluster, "local"));
+    let (first, local) = (wait_until_reachable(&cluster, "first"), wait_until_reachable(&cluster, "local"));
     for (everywhere, only_at_pod) in first.iter().zip(&local) {
-        wait_until("several nodes announce the address", PATIENCE, || next_hops(&cluster, *everywhere) > 1);
+        wait_until("several nodes announce the address", WAIT_TIMEOUT, || {
+            next_hops(&cluster, *everywhere) > 1
+        });
         assert_eq!(next_hops(&cluster, *only_at_pod), 1);
     }
 
@@ -115,15 +117,15 @@ fn services_get_addresses_that_routers_learn() {
     let node = cluster.all_nodes().into_iter().find(|node| node.name() == dead).unwrap();
     node.signal("tartand", Signal::SIGKILL).unwrap();
     cluster.ok(&["label", "node", &dead, "tartan.dev/agent=disabled"]);
-    wait_until("another agent holds the Lease", PATIENCE, || holder(&cluster) != dead);
+    wait_until("another agent holds the Lease", WAIT_TIMEOUT, || holder(&cluster) != dead);
     add_service(&cluster, "second", &json!({}), &[]);
-    let second = reached(&cluster, "second");
+    let second = wait_until_reachable(&cluster, "second");
     assert!(second.iter().all(|address| !first.contains(address) && !local.contains(address)), "{second:?}");
-    assert_eq!(reached(&cluster, "first"), first);
+    assert_eq!(wait_until_reachable(&cluster, "first"), first);
     cluster.ok(&["label", "node", &dead, "tartan.dev/agent-"]);
 
     namespace.ok(&["delete", "service", "first"]);
-    wait_until("the routes are withdrawn", PATIENCE, || {
+    wait_until("the routes are withdrawn", WAIT_TIMEOUT, || {
         first.iter().all(|address| next_hops(&cluster, *address) == 0)
     });
     add_service(
@@ -132,12 +134,12 @@ fn services_get_addresses_that_routers_learn() {
         &json!({"projectcalico.org/loadBalancerIPs": json!(first).to_string()}),
         &[],
     );
-    assert_eq!(reached(&cluster, "heir"), first);
+    assert_eq!(wait_until_reachable(&cluster, "heir"), first);
     assert_eq!(addresses(&cluster, "foreign"), [] as [IpAddr; 0]);
 
     let foreign = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.77"}]}}}).to_string();
     namespace.ok(&["patch", "service", "heir", "--subresource=status", "--type=merge", "--patch", &foreign]);
-    wait_until("an Event names the other controller", PATIENCE, || {
+    wait_until("an Event names the other controller", WAIT_TIMEOUT, || {
         namespace
             .ok(&["get", "events", "--field-selector=reason=LoadBalancerAddressReplaced"])
             .contains("service/heir")
@@ -151,7 +153,7 @@ fn services_get_addresses_that_routers_learn() {
     assert!(of_nodes.contains(&[172, 30, 0, 2].into()), "{of_nodes:?}");
     for name in ["near-1", "near-2"] {
         add_service(&cluster, name, &json!({"projectcalico.org/ipv4pools": "[\"near\"]"}), &[]);
-        wait_until("the Service has addresses", PATIENCE, || addresses(&cluster, name).len() == 2);
+        wait_until("the Service has addresses", WAIT_TIMEOUT, || addresses(&cluster, name).len() == 2);
         assert!(
             addresses(&cluster, name).iter().all(|address| !of_nodes.contains(address)),
             "a node's address"
@@ -171,7 +173,7 @@ fn another_agent_takes_over_within_25_s_in_a_cluster_of_200_nodes() {
     cluster
         .apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects.collect::<Vec<_>>()}).to_string())
         .unwrap();
-    wait_until("both other agents are standbys", PATIENCE, || {
+    wait_until("both other agents are standbys", WAIT_TIMEOUT, || {
         let lease = cluster.json(&["get", "lease", "tartan-load-balancer", "--namespace", NAMESPACE]);
         lease["metadata"]["annotations"]["tartan.dev/standbys"]
             .as_str()

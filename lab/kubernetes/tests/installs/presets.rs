@@ -5,7 +5,7 @@ use tartan_scenarios::policies::only_from;
 use tartan_scenarios::wait_until;
 
 use crate::common::apps::run_applications;
-use crate::common::{PATIENCE, Shared, ask};
+use crate::common::{Shared, WAIT_TIMEOUT, ask};
 
 fn serve(preset: &str, family: Families, proxy: ProxyMode, more: impl FnOnce(&Shared)) {
     let Some(cluster) = Shared::bare(Options { family, proxy }) else { return };
@@ -17,7 +17,7 @@ fn serve(preset: &str, family: Families, proxy: ProxyMode, more: impl FnOnce(&Sh
     }
     cluster.wait_for_network().unwrap();
     assert_eq!(cluster.network()["preset"], preset);
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
     run_applications(&cluster, 4);
     if preset != "flannel" {
         enforce_a_policy(&cluster);
@@ -34,7 +34,7 @@ fn enforce_a_policy(cluster: &Shared) {
         .unwrap();
     for address in &web.addresses {
         let verdicts = || [&friend, &foe].map(|pod| ask(&pod.netns, *address, 80).is_some());
-        wait_until("the policy is enforced", PATIENCE, || verdicts() == [true, false]);
+        wait_until("the policy is enforced", WAIT_TIMEOUT, || verdicts() == [true, false]);
     }
 }
 
@@ -91,10 +91,10 @@ fn weave_is_one_encrypted_segment_and_relays() {
         .unwrap();
         // Check traffic before running `tartan peers`: that query affects the agent's probes, and failover must work without
         // it.
-        wait_until("the pods reach each other again", PATIENCE, || {
+        wait_until("the pods reach each other again", WAIT_TIMEOUT, || {
             ask(&one.netns, two.addresses[0], 80).is_some()
         });
-        wait_until("the control plane's node relays", PATIENCE, || {
+        wait_until("the control plane's node relays", WAIT_TIMEOUT, || {
             cluster.ok(&["tartan", "peers", "--node", "n2"]).contains("relay")
         });
     });

@@ -4,7 +4,7 @@ use serde_json::json;
 use tartan_kubernetes::{NAMESPACE, Options, feed};
 use tartan_scenarios::wait_until;
 
-use crate::common::{PATIENCE, Shared};
+use crate::common::{Shared, WAIT_TIMEOUT};
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
@@ -23,7 +23,7 @@ fn status_explains_agents_that_cannot_start_or_cannot_be_asked() {
         "pod-security.kubernetes.io/enforce=baseline",
     ]);
     cluster.replace_agent("n1");
-    wait_until("status names Pod Security", PATIENCE, || reasons("n1").contains("violates PodSecurity"));
+    wait_until("status names Pod Security", WAIT_TIMEOUT, || reasons("n1").contains("violates PodSecurity"));
 
     let exec = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CONNECT"], "resources": ["pods/exec"]});
     let object = |kind: &str, spec| json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": "no-exec"}, "spec": spec});
@@ -32,7 +32,7 @@ fn status_explains_agents_that_cannot_start_or_cannot_be_asked() {
     cluster.apply(&object("ValidatingAdmissionPolicy", policy).to_string()).unwrap();
     let binding = json!({"policyName": "no-exec", "validationActions": ["Deny"]});
     cluster.apply(&object("ValidatingAdmissionPolicyBinding", binding).to_string()).unwrap();
-    wait_until("status falls back to the NodeState", PATIENCE, || {
+    wait_until("status falls back to the NodeState", WAIT_TIMEOUT, || {
         reasons("n2").contains("last reported Ready=True")
     });
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tartan_kubernetes::{Families, Options, RunningPod, run};
 use tartan_scenarios::{Probe, image_of_24696540, programs_of_24696540, wait_until};
 
-use crate::common::{PATIENCE, Shared, ask};
+use crate::common::{Shared, WAIT_TIMEOUT, ask};
 
 const FLAGS: [&str; 2] = ["--preset", "canal"];
 const ENCRYPTED: [&str; 4] = ["--preset", "canal", "--set", "encryption=required"];
@@ -32,7 +32,7 @@ fn install_earlier(cluster: &Shared, flags: &[&str]) {
 
 #[track_caller]
 fn wait_until_connected(from: &RunningPod, to: &RunningPod) {
-    wait_until("the pods are connected", PATIENCE, || {
+    wait_until("the pods are connected", WAIT_TIMEOUT, || {
         to.addresses.iter().all(|address| ask(&from.netns, *address, 80).is_some())
     });
 }
@@ -54,7 +54,7 @@ fn an_upgrade_and_a_rollback_lose_no_packet_and_keep_policies() {
         "spec": {"podSelector": {"matchLabels": {"app": "two"}}, "ingress": from},
     });
     cluster.apply(&policy.to_string()).unwrap();
-    wait_until("the policy applies", PATIENCE, || ask(&denied.netns, two.addresses[0], 80).is_none());
+    wait_until("the policy applies", WAIT_TIMEOUT, || ask(&denied.netns, two.addresses[0], 80).is_none());
     let probes = |from: &RunningPod| -> Vec<Probe> {
         two.addresses.iter().map(|to| Probe::start(&from.netns, *to, Duration::from_millis(10))).collect()
     };
@@ -67,13 +67,13 @@ fn an_upgrade_and_a_rollback_lose_no_packet_and_keep_policies() {
     };
 
     cluster.installed(&FLAGS);
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
     check("upgraded@n2");
     // The admission policy stays, because `kubectl apply` deletes nothing.
     install_earlier(&cluster, &FLAGS);
     check("rolled-back@n2");
     cluster.installed(&FLAGS);
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
     check("upgraded-again@n2");
     for outcome in allowed.into_iter().map(Probe::finish) {
         println!("{} of {} allowed packets were lost", outcome.lost.len(), outcome.sent);

@@ -10,7 +10,7 @@ use tartan_scenarios::figures::promised;
 use tartan_scenarios::{inside, wait_until};
 
 use crate::common::everyday::Everyday;
-use crate::common::{PATIENCE, Shared};
+use crate::common::{Shared, WAIT_TIMEOUT};
 use crate::switch::{cluster_ips, outside};
 
 fn bare() -> Option<Shared> {
@@ -49,7 +49,9 @@ fn canal_needs_no_kube_proxy() {
     let flows: Vec<UdpSocket> = cluster_ips(&cluster, "life", "udp").into_iter().map(open).collect();
     let all_reach = |pod: &str| {
         let reaches = |flow: &&UdpSocket| call_on(flow, Duration::from_millis(100)).pod() == Some(pod);
-        wait_until(&format!("the flows reach {pod}"), PATIENCE, || flows.iter().filter(reaches).count() == 2);
+        wait_until(&format!("the flows reach {pod}"), WAIT_TIMEOUT, || {
+            flows.iter().filter(reaches).count() == 2
+        });
     };
     (0..20).for_each(|_| all_reach("old"));
     let start = Instant::now();
@@ -92,18 +94,18 @@ fn canal_needs_no_kube_proxy() {
         .map(|it| (outside(&cluster), SocketAddr::new(it, 30_020)));
     let ways: Vec<_> = inner.chain(outer).collect();
     for (from, to) in &ways {
-        wait_until("the Deployment answers", PATIENCE, || inside(from, || get(*to, "/").is_ok()));
+        wait_until("the Deployment answers", WAIT_TIMEOUT, || inside(from, || get(*to, "/").is_ok()));
     }
     let loads: Vec<Load> = ways.iter().map(|(from, to)| Load::http(from, *to)).collect();
     namespace.ok(&["rollout", "restart", "deployment/web"]);
     // An agent that restarts during the rollout must reach the API server without relying on its own Service rules.
     cluster.replace_agent("control");
     finish();
-    wait_until("the old pods are gone", PATIENCE, || {
+    wait_until("the old pods are gone", WAIT_TIMEOUT, || {
         namespace.ok(&["get", "pods", "--selector=app=web", "--output=name"]).lines().count() == 3
     });
     println!("{} requests during a rolling update", Load::assert_none_failed(loads));
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
     assert!(cluster.ok(&["tartan", "services", "-n", "life"]).contains("3/3"));
 }
 

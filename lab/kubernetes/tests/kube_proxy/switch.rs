@@ -9,7 +9,7 @@ use tartan_scenarios::calls::{Load, get};
 use tartan_scenarios::streams::{Kind, Stream};
 use tartan_scenarios::{inside, wait_until};
 
-use crate::common::{PATIENCE, Shared};
+use crate::common::{Shared, WAIT_TIMEOUT};
 
 const NODE_PORT: u16 = 30_010;
 /// The port of the first long-lived connection. Each such connection has its own port, which is the same on the Service and the
@@ -48,21 +48,21 @@ pub(crate) fn take_over(cluster: &Shared) {
             assert!(!rules.contains(name), "{} still has {name}", node.name());
         }
     }
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
 }
 
-pub(crate) fn go_back(cluster: &Shared) {
+pub(crate) fn switch_to_kube_proxy(cluster: &Shared) {
     cluster.select_kube_proxy_nodes(&json!({"kube-proxy": null}));
     for node in cluster.all_nodes() {
-        wait_until("kube-proxy has loaded its rules", PATIENCE, || has_synced(&node.netns()));
+        wait_until("kube-proxy has loaded its rules", WAIT_TIMEOUT, || has_synced(&node.netns()));
     }
     cluster.edit_network(&json!({"services": false}));
     for node in cluster.all_nodes() {
-        wait_until("Tartan's table is gone", PATIENCE, || {
+        wait_until("Tartan's table is gone", WAIT_TIMEOUT, || {
             !node.shell("nft list tables").unwrap().contains("tartan.services")
         });
     }
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
 }
 
 /// Traffic to a Service that must not be interrupted: from a pod, from a node and from outside, in both IP families.
@@ -97,7 +97,7 @@ impl<'a> Traffic<'a> {
             ways.push((outside(cluster), SocketAddr::new(node, NODE_PORT)));
         }
         for (from, to) in &ways {
-            wait_until("the Service answers", PATIENCE, || {
+            wait_until("the Service answers", WAIT_TIMEOUT, || {
                 crate::common::ask(from, to.ip(), to.port()).is_some()
             });
         }
@@ -119,7 +119,11 @@ impl<'a> Traffic<'a> {
         change();
         let broken: Vec<usize> = (0..self.held.len()).filter(|number| !self.held[*number].lives()).collect();
         let count = Load::assert_none_failed(loads);
-        assert!(broken.is_empty(), "the held connections {broken:?} broke; they cycle through these paths: {:?}", self.ways);
+        assert!(
+            broken.is_empty(),
+            "the held connections {broken:?} broke; they cycle through these paths: {:?}",
+            self.ways
+        );
         println!("none of {} held and {count} new connections broke", self.held.len());
     }
 }

@@ -16,12 +16,12 @@ use tartan_oracle::cases::Labelled;
 use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED_PORTS};
 use tartan_scenarios::wait_until;
 
-use crate::common::{PATIENCE, Shared};
+use crate::common::{Shared, WAIT_TIMEOUT};
 use tartan_scenarios::policy_traffic::Listeners;
 pub(crate) use tartan_scenarios::policy_traffic::Place;
 
 /// The address of the host outside the cluster, behind the lab's router.
-const BEYOND: &str = "192.0.2.2";
+const OUTSIDE_ADDRESS: &str = "192.0.2.2";
 
 /// The cluster, with the pods and namespaces that the policy scenarios use.
 pub(crate) struct Stage {
@@ -41,7 +41,7 @@ impl Stage {
         write(&cluster, NAMESPACES.iter().map(namespace).collect());
         for name in NAMESPACES {
             // Pods cannot be created until the namespace has its default service account.
-            wait_until("a namespace has its service account", PATIENCE, || {
+            wait_until("a namespace has its service account", WAIT_TIMEOUT, || {
                 cluster.kubectl(&["get", "serviceaccount", "default", "--namespace", name]).is_ok()
             });
         }
@@ -50,7 +50,7 @@ impl Stage {
             let until_ready = ["--for=condition=Ready", "--timeout=90s"];
             cluster.ok(&[&["wait", "pods", "--all", "--namespace", name][..], &until_ready].concat());
         }
-        lead_the_outside_in(&cluster);
+        add_routes_to_pods(&cluster);
         let places = places(&cluster);
         let listeners = Listeners::at(&places);
         Stage { cluster, places, _listeners: listeners }
@@ -141,7 +141,7 @@ fn pod(name: &str) -> Value {
 }
 
 /// Adds a route to each node's pod CIDR on the lab's router, so that the outside host can reach pods.
-fn lead_the_outside_in(cluster: &Shared) {
+fn add_routes_to_pods(cluster: &Shared) {
     let nodes = cluster.ok(&["get", "nodes", "--output=json"]);
     let nodes: Value = serde_json::from_str(&nodes).unwrap();
     for node in nodes["items"].as_array().unwrap() {
@@ -177,7 +177,7 @@ fn places(cluster: &Shared) -> Vec<Place> {
         });
     }
     let netns = netns::open(&Path::new(netns::DIRECTORY).join(cluster.name().netns("outside"))).unwrap();
-    let address: IpAddr = BEYOND.parse().unwrap();
+    let address: IpAddr = OUTSIDE_ADDRESS.parse().unwrap();
     places.push(Place { name: OUTSIDE.to_owned(), netns, addresses: vec![address], known_as: vec![address] });
     places
 }

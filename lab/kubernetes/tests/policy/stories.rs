@@ -10,7 +10,7 @@ use crate::stage::Stage;
 use tartan_scenarios::policy_traffic::questions::{self, Question};
 
 /// Maximum time until all nodes have applied a change.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// The environment variable that `cargo xtask soak` sets to run all scenarios.
 const ALL: &str = "TARTAN_ALL_STORIES";
 /// The scenarios of a default run: one of each kind.
@@ -28,25 +28,26 @@ const CHOSEN: [&str; 11] = [
     "port-udp",
 ];
 /// Name prefixes of the scenarios that are skipped, because this cluster has no CRDs for their policy kinds.
-const UNKNOWN: [&str; 3] = ["calico-", "cnp-", "istio-"];
+const SKIPPED_PREFIXES: [&str; 3] = ["calico-", "cnp-", "istio-"];
 
 #[test]
-fn stories_end_as_they_say_in_kubernetes() {
+fn policy_scenarios_pass_on_kubernetes() {
     let Some(cluster) = Shared::find() else { return };
     let stage = Stage::new(cluster);
     let mut stories = cases::load(&|name| stage.range(name));
     let tells_all = std::env::var_os(ALL).is_some();
     stories.retain(|story| {
         let name = story.name.as_str();
-        CHOSEN.contains(&name) || tells_all && !UNKNOWN.iter().any(|unknown| name.starts_with(unknown))
+        CHOSEN.contains(&name)
+            || tells_all && !SKIPPED_PREFIXES.iter().any(|unknown| name.starts_with(unknown))
     });
     assert!(stories.len() >= CHOSEN.len(), "{} stories", stories.len());
-    let wrong: Vec<String> = stories.iter().flat_map(|story| tell(&stage, story)).collect();
+    let wrong: Vec<String> = stories.iter().flat_map(|story| run_story(&stage, story)).collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 /// Runs a scenario, and returns the expectations that failed. Afterwards it deletes all policies and restores the labels.
-fn tell(stage: &Stage, story: &Case) -> Vec<String> {
+fn run_story(stage: &Stage, story: &Case) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut relabelled: Vec<(&Labelled, &str)> = Vec::new();
     let mut due: Vec<&Expectation> = Vec::new();
@@ -92,11 +93,15 @@ fn differences(stage: &Stage, story: &Case, due: &[&Expectation]) -> Vec<String>
     };
     let mut questions = Vec::new();
     for expectation in due.iter().copied() {
-        assert_eq!(expectation.client_port, None, "{}: fixed client ports are not supported here", story.name);
+        assert_eq!(
+            expectation.client_port, None,
+            "{}: fixed client ports are not supported here",
+            story.name
+        );
         let cells = expectation.matrix.iter();
         questions.extend(cells.map(|(pair, expected)| question(expectation, pair, *expected)));
     }
-    let deadline = Instant::now() + CATCH_UP;
+    let deadline = Instant::now() + SYNC_TIMEOUT;
     let mut was_right = false;
     while !questions.is_empty() {
         let wrong = questions::wrong(&questions);

@@ -26,17 +26,17 @@ const PREFIX: &str = "peer-";
 /// The lab node index from which the simulated nodes' addresses start. It is above the index of every real node.
 const FIRST_INDEX: u32 = 250;
 /// Number of concurrent requests. By default the API server rejects more than 200 concurrent mutating requests.
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 
 /// Writes all objects, which takes two or three minutes.
 pub(crate) fn write(client: &KubeClient, has_policies: bool) -> Result<()> {
-    parallel::each((0..TEAMS).collect(), AT_ONCE, |number| write_team(client, number, has_policies))?;
+    parallel::each((0..TEAMS).collect(), CONCURRENCY, |number| write_team(client, number, has_policies))?;
     let nodes = builtin("nodes");
-    parallel::each((0..NODES).collect(), AT_ONCE, |number| create(client, &nodes, &node(number)))?;
+    parallel::each((0..NODES).collect(), CONCURRENCY, |number| create(client, &nodes, &node(number)))?;
     // The agents' objects have owner references to their Nodes, so read the Nodes back to get their UIDs.
     let mut written: Vec<KubeNode> = client.list(&nodes)?;
     written.retain(|node| node.metadata.name.starts_with(PREFIX));
-    parallel::each((0..).zip(written).collect(), AT_ONCE, |(number, node)| publish(client, number, &node))
+    parallel::each((0..).zip(written).collect(), CONCURRENCY, |(number, node)| publish(client, number, &node))
 }
 
 fn write_team(client: &KubeClient, number: u32, has_policies: bool) -> Result<()> {

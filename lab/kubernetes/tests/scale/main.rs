@@ -28,9 +28,9 @@ const RANGE: &str = "10.244.1.0/24";
 /// A larger pool, because the default one has room for only 256 nodes. It must not overlap the Service CIDR.
 const POOLS: &str = "pools=[{cidr: 10.128.0.0/9, blockSize: 24}]";
 /// Maximum time for the agent to become healthy, even in a debug build.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between health queries. Each query costs the agent a few milliseconds, so polling faster would distort the result.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[test]
 #[ignore = "a benchmark: cargo xtask bench"]
@@ -103,13 +103,13 @@ fn client(agents: &Agents, lab: &Lab) -> KubeClient {
 }
 
 fn wait_until_healthy(lab: &Lab) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let status = lab.verb(NODE, &["status"]);
         if status.code == 0 {
             return;
         }
         assert!(Instant::now() < deadline, "the agent is not healthy: {}", status.stdout);
-        sleep(LOOK);
+        sleep(POLL_INTERVAL);
     }
 }

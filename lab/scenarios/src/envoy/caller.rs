@@ -11,15 +11,15 @@ use super::Pki;
 use crate::inside;
 
 /// Timeout for connecting, and for each read.
-const PATIENCE: Duration = Duration::from_secs(5);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A bidirectional byte stream: plain TCP or TLS.
-trait Wire: Read + Write + Send {}
-impl<T: Read + Write + Send> Wire for T {}
+trait ByteStream: Read + Write + Send {}
+impl<T: Read + Write + Send> ByteStream for T {}
 
 /// An HTTP client with one connection, which stays open between requests.
 pub struct Caller {
-    wire: BufReader<Box<dyn Wire>>,
+    wire: BufReader<Box<dyn ByteStream>>,
 }
 
 impl Caller {
@@ -28,10 +28,10 @@ impl Caller {
     /// # Errors
     /// Fails if the TCP connection is refused or times out. The TLS handshake happens later, with the first request.
     pub fn connect(netns: &Path, to: SocketAddr, tls: Option<(&Pki, &str)>) -> io::Result<Caller> {
-        let stream = inside(netns, || TcpStream::connect_timeout(&to, PATIENCE))?;
+        let stream = inside(netns, || TcpStream::connect_timeout(&to, IO_TIMEOUT))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        let wire: Box<dyn Wire> = match tls {
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
+        let wire: Box<dyn ByteStream> = match tls {
             Some((pki, file)) => Box::new(StreamOwned::new(pki.client(file), stream)),
             None => Box::new(stream),
         };

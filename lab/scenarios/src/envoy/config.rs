@@ -12,7 +12,7 @@ const EXAMPLES: &str = "../../docs/examples/service-mesh";
 const WAYPOINT: &str = include_str!("waypoint.yaml");
 const ZTUNNEL: &str = include_str!("ztunnel.yaml");
 /// The name of Envoy's HTTP filter for external authorization.
-pub const ASKS_HTTP: &str = "envoy.filters.http.ext_authz";
+pub const HTTP_AUTHZ_FILTER: &str = "envoy.filters.http.ext_authz";
 
 /// Returns the sidecar configuration from the example `envoy.yaml`, using the certificate `<file>.crt` in `certificates`. The
 /// same Envoy also acts as the application: it serves every HTTP path, and echoes data on port 5432.
@@ -46,7 +46,7 @@ pub fn ztunnel(certificates: &Path, file: &str, waypoint: IpAddr, server: IpAddr
 /// Replaces a sidecar's authorization filters with those that Istio generates from `mesh-config.yaml`, `istio.yaml` and
 /// `retry.yaml`. An RBAC filter marks the requests that match a policy with the action CUSTOM, and an `ext_authz` filter checks
 /// the marked requests (Istio, `pilot/pkg/security/authz`).
-pub fn ask_as_istio(config: &mut Value) {
+pub fn use_istio_authz_filters(config: &mut Value) {
     let mesh = documents(&example("mesh-config.yaml")).remove(0);
     let provider = &mesh["meshConfig"]["extensionProviders"][0];
     let grpc = &provider["envoyExtAuthzGrpc"];
@@ -184,12 +184,12 @@ mod tests {
             assert!(written.contains(part), "{part}: {written}");
         }
         assert!(!written.contains("/etc/"), "{written}");
-        ask_as_istio(&mut config);
+        use_istio_authz_filters(&mut config);
         let connections = &config["static_resources"]["listeners"][0]["filter_chains"][0]["filters"][0];
         let filters = connections["typed_config"]["http_filters"].as_array().expect("a list");
         let names: Vec<&str> = filters.iter().map(|filter| text(&filter["name"])).collect();
-        assert_eq!(names, ["envoy.filters.http.rbac", ASKS_HTTP, "envoy.filters.http.router"]);
-        replace(&mut config, ASKS_HTTP, &[]);
+        assert_eq!(names, ["envoy.filters.http.rbac", HTTP_AUTHZ_FILTER, "envoy.filters.http.router"]);
+        replace(&mut config, HTTP_AUTHZ_FILTER, &[]);
         assert!(!config.to_string().contains("http.ext_authz.v3"), "{config}");
     }
 }

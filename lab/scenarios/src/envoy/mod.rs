@@ -23,8 +23,8 @@ pub const VERSIONS: [&str; 2] = ["1.40.0", "1.36.4"];
 /// The directory of the downloaded Envoy binaries, relative to the home directory.
 const CACHE: &str = ".cache/tartan-envoy";
 /// Maximum time until all of Envoy's listeners accept connections.
-const START: Duration = Duration::from_secs(30);
-const ANSWER: Duration = Duration::from_secs(1);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const LOG: &str = "log";
 
 /// Returns the path of the Envoy binary of this version. If it is not in the cache, prints that the test is skipped and returns
@@ -63,8 +63,8 @@ impl Envoy {
         let process = inside(netns, || command.spawn().expect("Envoy should start"));
         let mut envoy = Envoy { process, folder };
         let listeners = listeners(config);
-        let answers = |at: &SocketAddr| TcpStream::connect_timeout(at, ANSWER).is_ok();
-        let is_ready = holds_within(START, || {
+        let answers = |at: &SocketAddr| TcpStream::connect_timeout(at, CONNECT_TIMEOUT).is_ok();
+        let is_ready = holds_within(START_TIMEOUT, || {
             let ended = envoy.process.try_wait().expect("a process");
             assert_eq!(ended, None, "Envoy has ended: {}", envoy.log());
             inside(netns, || listeners.iter().all(answers))

@@ -23,7 +23,7 @@ pub(super) const PORTS: [u16; 9] = [1, 53, 79, 80, 81, 82, 90, 91, 65_535];
 /// Maximum number of events returned by one `epoll_wait`.
 const EVENTS: usize = 64;
 /// Interval at which the thread checks whether it must stop, in milliseconds.
-const LOOK: u8 = 50;
+const POLL_INTERVAL_MS: u8 = 50;
 
 /// A background thread that answers on all test ports. It stops on drop.
 pub struct Listeners {
@@ -31,7 +31,7 @@ pub struct Listeners {
     thread: Option<JoinHandle<()>>,
 }
 
-enum Ear {
+enum ListenSocket {
     Tcp(TcpListener),
     Udp(UdpSocket),
     Sctp(OwnedFd),
@@ -39,10 +39,10 @@ enum Ear {
 
 impl Listeners {
     pub fn at(places: &[Place]) -> Listeners {
-        let ears: Vec<Ear> = places.iter().flat_map(ears).collect();
+        let listen_sockets: Vec<ListenSocket> = places.iter().flat_map(listen_sockets).collect();
         let stop = Arc::<AtomicBool>::default();
         let flag = stop.clone();
-        let thread = thread::spawn(move || listen(&ears, &flag));
+        let thread = thread::spawn(move || listen(&listen_sockets, &flag));
         Listeners { stop, thread: Some(thread) }
     }
 }
@@ -59,8 +59,8 @@ impl Drop for Listeners {
 
 /// Opens the listening sockets of a place. Each is bound to a single address, so that replies come from the address that was
 /// probed.
-fn ears(place: &Place) -> Vec<Ear> {
-    let open = || -> Vec<Ear> {
+fn listen_sockets(place: &Place) -> Vec<ListenSocket> {
+    let open = || -> Vec<ListenSocket> {
         let ports = PORTS.iter().filter(|port| !(place.is_pod() && SERVED_PORTS.contains(*port)));
         let on = |port: &u16| {
             let port = *port;
@@ -71,34 +71,34 @@ fn ears(place: &Place) -> Vec<Ear> {
     netns::run_in(place.netns.as_fd(), open).expect("to enter the namespace")
 }
 
-fn tcp(at: IpAddr, port: u16) -> Ear {
+fn tcp(at: IpAddr, port: u16) -> ListenSocket {
     let listener = TcpListener::bind((at, port)).unwrap_or_else(|error| panic!("{at} {port}: {error}"));
     listener.set_nonblocking(true).expect("a nonblocking socket");
-    Ear::Tcp(listener)
+    ListenSocket::Tcp(listener)
 }
 
-fn udp(at: IpAddr, port: u16) -> Ear {
+fn udp(at: IpAddr, port: u16) -> ListenSocket {
     let socket = UdpSocket::bind((at, port)).unwrap_or_else(|error| panic!("{at} {port}: {error}"));
     socket.set_nonblocking(true).expect("a nonblocking socket");
-    Ear::Udp(socket)
+    ListenSocket::Udp(socket)
 }
 
-fn sctp(at: IpAddr) -> Ear {
+fn sctp(at: IpAddr) -> ListenSocket {
     let family = if at.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let made = socket(family, SockType::Raw, flags, SockProtocol::Sctp).expect("a raw socket");
     bind(made.as_raw_fd(), &SockaddrStorage::from(std::net::SocketAddr::new(at, 0))).expect("its address");
-    Ear::Sctp(made)
+    ListenSocket::Sctp(made)
 }
 
-fn listen(ears: &[Ear], stop: &AtomicBool) {
+fn listen(listen_sockets: &[ListenSocket], stop: &AtomicBool) {
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC).expect("an epoll");
     let mut by_key = HashMap::new();
-    for (key, ear) in (0..).zip(ears) {
+    for (key, ear) in (0..).zip(listen_sockets) {
         let fd = match ear {
-            Ear::Tcp(listener) => listener.as_fd(),
-            Ear::Udp(socket) => socket.as_fd(),
-            Ear::Sctp(socket) => socket.as_fd(),
+            ListenSocket::Tcp(listener) => listener.as_fd(),
+            ListenSocket::Udp(socket) => socket.as_fd(),
+            ListenSocket::Sctp(socket) => socket.as_fd(),
         };
         epoll.add(fd, EpollEvent::new(EpollFlags::EPOLLIN, key)).expect("to listen");
         by_key.insert(key, ear);
@@ -106,22 +106,22 @@ fn listen(ears: &[Ear], stop: &AtomicBool) {
     let mut events = [EpollEvent::empty(); EVENTS];
     while !stop.load(Ordering::Relaxed) {
         // Treat an interrupted wait as zero events, and wait again.
-        let count = epoll.wait(&mut events, EpollTimeout::from(LOOK)).unwrap_or_default();
+        let count = epoll.wait(&mut events, EpollTimeout::from(POLL_INTERVAL_MS)).unwrap_or_default();
         events[..count].iter().for_each(|event| answer(by_key[&event.data()]));
     }
 }
 
 /// Answers everything that is pending on a socket. Send errors are ignored, because the client detects a missing reply.
-fn answer(ear: &Ear) {
+fn answer(ear: &ListenSocket) {
     let mut buffer = [0; 2048];
     match ear {
-        Ear::Tcp(listener) => while listener.accept().is_ok() {},
-        Ear::Udp(socket) => {
+        ListenSocket::Tcp(listener) => while listener.accept().is_ok() {},
+        ListenSocket::Udp(socket) => {
             while let Ok((length, caller)) = socket.recv_from(&mut buffer) {
                 let _ = socket.send_to(&buffer[..length], caller);
             }
         }
-        Ear::Sctp(socket) => {
+        ListenSocket::Sctp(socket) => {
             while let Ok((length, Some(caller))) =
                 recvfrom::<SockaddrStorage>(socket.as_raw_fd(), &mut buffer)
             {

@@ -99,7 +99,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 }
 
 #[test]
-fn the_sum_is_that_of_the_standard() {
+fn crc32c_matches_rfc_test_vectors() {
     // Test vectors from RFC 3720, appendix B.4.
     assert_eq!(crc32c(&[0; 32]), 0x8a91_36aa);
     assert_eq!(crc32c(&[0xff; 32]), 0x62a8_ab43);

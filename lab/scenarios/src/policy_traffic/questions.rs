@@ -22,9 +22,9 @@ use super::Place;
 use super::messages::{echo_request, icmp_request, init, is_echo_reply, is_icmp_reply, is_init_ack, payload};
 
 /// The timeout of the first round. A probe that is expected to be denied passes if it gets no reply within this time.
-const SHORT: Duration = Duration::from_millis(300);
+const FIRST_ROUND_TIMEOUT: Duration = Duration::from_millis(300);
 /// The timeout when retrying probes that are expected to succeed. Their packets may have been lost in the first round's burst.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of events returned by one `epoll_wait`.
 const EVENTS: usize = 256;
 /// The identifiers that distinguish probes on raw sockets. SCTP probes also use the identifier as their source port, so the
@@ -51,7 +51,7 @@ pub struct Call<'a> {
 }
 
 /// A probe that has been sent and is waiting for a reply.
-struct Asked {
+struct PendingProbe {
     socket: OwnedFd,
     /// The ICMP identifier or SCTP source port that distinguishes this probe's reply on a raw socket.
     id: u16,
@@ -67,7 +67,7 @@ pub fn wrong(questions: &[Question<'_>]) -> Vec<String> {
 pub fn wrong_calls(calls: &[Call<'_>]) -> Vec<String> {
     let mut open = calls.to_vec();
     let mut wrong = Vec::new();
-    for patience in [SHORT, PATIENCE] {
+    for patience in [FIRST_ROUND_TIMEOUT, RETRY_TIMEOUT] {
         let answered = ask(&open, patience);
         let tell = |call: Call<'_>| format!("{call} is allowed but should be denied");
         let (heard, silent): (Vec<_>, Vec<_>) =
@@ -132,12 +132,12 @@ fn ask(calls: &[Call<'_>], patience: Duration) -> Vec<bool> {
 
 /// Opens a socket and sends the probe for each call, in its source's network namespace. An entry is `None` if the kernel
 /// refused to send.
-fn open(calls: &[Call<'_>]) -> Vec<Option<Asked>> {
+fn open(calls: &[Call<'_>]) -> Vec<Option<PendingProbe>> {
     let mut by_place = BTreeMap::<&str, Vec<usize>>::new();
     for (at, call) in calls.iter().enumerate() {
         by_place.entry(&call.question.from.name).or_default().push(at);
     }
-    let mut asked: Vec<Option<Asked>> = calls.iter().map(|_| None).collect();
+    let mut asked: Vec<Option<PendingProbe>> = calls.iter().map(|_| None).collect();
     for all in by_place.values() {
         let of_place = || all.iter().map(|at| (*at, calls[*at].put())).collect::<Vec<_>>();
         let netns = calls[all[0]].question.from.netns.as_fd();
@@ -154,7 +154,7 @@ impl Call<'_> {
     }
 
     /// Opens a socket in the calling thread's network namespace, and sends the probe. Returns `None` if sending fails.
-    fn put(&self) -> Option<Asked> {
+    fn put(&self) -> Option<PendingProbe> {
         static NEXT: AtomicU16 = AtomicU16::new(0);
         let Question { to, family, probe, .. } = *self.question;
         let (kind, protocol, port) = match (probe, family) {
@@ -168,7 +168,7 @@ impl Call<'_> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket(of_family, kind, flags, protocol).expect("a socket");
         if matches!(probe, Probe::Port(Protocol::Tcp | Protocol::Udp, _)) {
-            self.call_from(&socket);
+            self.bind_source_port(&socket);
         }
         match connect(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(to.address(family), port))) {
             Ok(()) | Err(Errno::EINPROGRESS) => {}
@@ -186,12 +186,12 @@ impl Call<'_> {
         if !words.is_empty() {
             send(socket.as_raw_fd(), &words, MsgFlags::empty()).ok()?;
         }
-        Some(Asked { socket, id })
+        Some(PendingProbe { socket, id })
     }
 
     /// Binds the socket to the fixed source port, if there is one. The socket options let probes to different servers share the
     /// port, and free it as soon as they close.
-    fn call_from(&self, socket: &OwnedFd) {
+    fn bind_source_port(&self, socket: &OwnedFd) {
         let Some(port) = self.port else { return };
         let at_once = libc::linger { l_onoff: 1, l_linger: 0 };
         setsockopt(socket, sockopt::Linger, &at_once).expect("to set SO_LINGER");
@@ -205,7 +205,7 @@ impl Call<'_> {
     }
 
     /// Returns true if the TCP connection is established, or the received packet is the reply to this probe.
-    fn is_answered(&self, asked: &Asked) -> bool {
+    fn is_answered(&self, asked: &PendingProbe) -> bool {
         if self.is_tcp() {
             return match getsockopt(&asked.socket, sockopt::SocketError).expect("a socket") {
                 0 => true,

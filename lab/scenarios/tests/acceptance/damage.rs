@@ -4,14 +4,14 @@ use std::net::{IpAddr, UdpSocket};
 
 use tartan_scenarios::{Place, inside};
 
-use crate::stand::Stand;
+use crate::stand::TestBed;
 
 /// The overlay's VXLAN device and its UDP port.
 const DEVICE: &str = "tartan.1";
 const PORT: u16 = 8472;
 
 /// Returns the first node's kernel entries that lead to other nodes' pods: IPv4 routes, IPv6 routes, neighbors and FDB entries.
-fn way(stand: &Stand) -> [String; 4] {
+fn way(stand: &TestBed) -> [String; 4] {
     let lines = |command: &str, word: &str| {
         let text = stand.node("n1", command);
         let mut lines: Vec<&str> = text.lines().filter(|line| line.contains(word)).collect();
@@ -27,7 +27,7 @@ fn way(stand: &Stand) -> [String; 4] {
 }
 
 /// Runs commands that damage the first node's kernel state, and returns the repair time as text.
-fn damaged(stand: &Stand, commands: &[String]) -> String {
+fn damaged(stand: &TestBed, commands: &[String]) -> String {
     let before = way(stand);
     assert!(before.iter().all(|lines| !lines.is_empty()), "{before:?}");
     for command in commands {
@@ -36,7 +36,7 @@ fn damaged(stand: &Stand, commands: &[String]) -> String {
     stand.until("the kernel entries are restored", || way(stand) == before)
 }
 
-pub(crate) fn one_entry(stand: &Stand) -> String {
+pub(crate) fn one_entry(stand: &TestBed) -> String {
     let [route, _, neighbor, entry] =
         way(stand).map(|lines| lines.lines().next().expect("a line").to_owned());
     let first = |line: &str| line.split(' ').next().expect("a word").to_owned();
@@ -48,16 +48,16 @@ pub(crate) fn one_entry(stand: &Stand) -> String {
     commands.map(|command| damaged(stand, &[command])).join(", ")
 }
 
-pub(crate) fn device_down_and_up(stand: &Stand) -> String {
+pub(crate) fn device_down_and_up(stand: &TestBed) -> String {
     damaged(stand, &[format!("ip link set {DEVICE} down"), format!("ip link set {DEVICE} up")])
 }
 
-pub(crate) fn device_deleted(stand: &Stand) -> String {
+pub(crate) fn device_deleted(stand: &TestBed) -> String {
     damaged(stand, &[format!("ip link del {DEVICE}")])
 }
 
 /// Checks in each family that a packet of MTU size passes unfragmented, and that a packet one byte larger does not.
-pub(crate) fn mtu_fits(stand: &Stand) -> String {
+pub(crate) fn mtu_fits(stand: &TestBed) -> String {
     let mtu: u32 = stand.pod("p1", "cat /sys/class/net/eth0/mtu").ok().stdout.trim().parse().unwrap();
     for address in stand.addresses("p2") {
         let headers = if address.is_ipv4() { 28 } else { 48 };
@@ -72,7 +72,7 @@ pub(crate) fn mtu_fits(stand: &Stand) -> String {
 
 /// Checks that a restarted agent restores its nftables tables before it serves requests. The agent is killed first, because
 /// `nft flush ruleset` cannot remove the tables of a running agent.
-pub(crate) fn flushed(stand: &Stand) -> String {
+pub(crate) fn flushed(stand: &TestBed) -> String {
     let tables = || {
         let text = stand.node("n1", "nft list tables");
         text.lines().filter(|line| line.ends_with(" tartan")).count()
@@ -88,7 +88,7 @@ pub(crate) fn flushed(stand: &Stand) -> String {
 }
 
 /// Checks that a VXLAN packet for a pod is delivered if a node sends it, and dropped if the outside host sends it.
-pub(crate) fn forged(stand: &Stand) -> String {
+pub(crate) fn forged(stand: &TestBed) -> String {
     let node = Place::node(&stand.lab, "n1");
     let pod = Place::pod(&stand.lab, "p1");
     let mac = stand.node("n1", "cat /sys/class/net/tartan.1/address");

@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tartan_scenarios::{CROWD_POOLS, Host, Lab, Probe, figures, inside};
 
-use crate::stand::Stand;
+use crate::stand::TestBed;
 
 /// How long an agent stays down.
-const AWAY: Duration = Duration::from_secs(1);
+const AGENT_DOWNTIME: Duration = Duration::from_secs(1);
 /// How long the CPU use of an idle agent is measured.
-const REST: Duration = Duration::from_secs(5);
+const IDLE_MEASUREMENT_TIME: Duration = Duration::from_secs(5);
 /// Maximum time to program the routes of many simulated peers: five times the target.
-const PROGRAMMED: Duration = Duration::from_secs(10);
+const PROGRAMMING_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) fn a_node_joins(stand: &Stand) -> String {
+pub(crate) fn a_node_joins(stand: &TestBed) -> String {
     let start = Instant::now();
     stand.lab.lab(&["node", "add", "n4"]).ok();
     stand.lab.lab(&["pod", "add", "p4", "--node", "n4"]).ok();
@@ -29,14 +29,14 @@ pub(crate) fn a_node_joins(stand: &Stand) -> String {
     format!("{} ms", time.as_millis())
 }
 
-pub(crate) fn agents_end(stand: &Stand) -> String {
+pub(crate) fn agents_end(stand: &TestBed) -> String {
     let from = stand.lab.netns("default_p1");
     let to = stand.addresses("p2");
     let probes: Vec<Probe> = to.iter().map(|to| Probe::start(&from, *to, Duration::from_millis(5))).collect();
     for end in ["stop", "kill"] {
         stand.fault(&format!("{end} n1"));
         stand.fault(&format!("{end} n2"));
-        std::thread::sleep(AWAY);
+        std::thread::sleep(AGENT_DOWNTIME);
         stand.heal();
     }
     let outcomes: Vec<_> = probes.into_iter().map(Probe::finish).collect();
@@ -46,12 +46,12 @@ pub(crate) fn agents_end(stand: &Stand) -> String {
     format!("0 of {} lost", outcomes.iter().map(|outcome| outcome.sent).sum::<u64>())
 }
 
-pub(crate) fn block_is_kept(stand: &Stand) -> String {
+pub(crate) fn block_is_kept(stand: &TestBed) -> String {
     let before = stand.blocks("n1");
     assert_eq!(before.len(), 2, "{before:?}");
     stand.fault("kill n1");
     for block in &before {
-        stand.lab.etcd_forget(&format!("block/default/{}", block.replace('/', "-")));
+        stand.lab.etcd_delete(&format!("block/default/{}", block.replace('/', "-")));
     }
     stand.heal();
     let figure = stand.until("the blocks are back", || stand.blocks("n1") == before);
@@ -60,7 +60,7 @@ pub(crate) fn block_is_kept(stand: &Stand) -> String {
 
 /// Removes the node that joined earlier while the first node's agent is down. The restarted agent must delete that node's
 /// entries.
-pub(crate) fn a_peer_leaves(stand: &Stand) -> String {
+pub(crate) fn a_peer_leaves(stand: &TestBed) -> String {
     let block = stand.blocks("n4").into_iter().find(|block| block.contains('.')).expect("a block");
     let mac = stand.node("n4", "cat /sys/class/net/tartan.1/address");
     let traces = || {
@@ -79,7 +79,7 @@ pub(crate) fn a_peer_leaves(stand: &Stand) -> String {
 }
 
 /// Restarts a node without its ID file, as after a disk loss. It gets a new ID, and therefore a new MAC address.
-pub(crate) fn a_peer_is_another(stand: &Stand) -> String {
+pub(crate) fn peer_gets_new_mac(stand: &TestBed) -> String {
     let mac = || stand.node("n3", "cat /sys/class/net/tartan.1/address").trim().to_owned();
     let entries = |mac: &str| {
         let text = stand.node("n1", "bridge fdb show dev tartan.1");
@@ -91,12 +91,13 @@ pub(crate) fn a_peer_is_another(stand: &Stand) -> String {
     fs::remove_file(stand.lab.file("n3", "state/node.json")).expect("the node's id");
     stand.heal();
     assert_ne!(mac(), old);
-    let figure = stand.until("the old MAC address is replaced", || entries(&old) == (2, false) && entries(&mac()).1);
+    let figure =
+        stand.until("the old MAC address is replaced", || entries(&old) == (2, false) && entries(&mac()).1);
     assert_eq!(stand.blocks("n3"), blocks);
     format!("nothing leaks, {figure}")
 }
 
-pub(crate) fn a_node_moves(stand: &Stand) -> String {
+pub(crate) fn a_node_moves(stand: &TestBed) -> String {
     let blocks = stand.blocks("n2");
     let told = |address: &str| {
         let peers = stand.lab.ask("n1", &["peers"]);
@@ -111,7 +112,7 @@ pub(crate) fn a_node_moves(stand: &Stand) -> String {
     };
     address("172.30.0.2", "172.30.9.9");
     let running = stand.until("n1 learns the new address", || told("172.30.9.9"));
-    stand.lab.full_within(AWAY * 5).expect("a full matrix");
+    stand.lab.full_within(AGENT_DOWNTIME * 5).expect("a full matrix");
     stand.fault("kill n2");
     address("172.30.9.9", "172.30.0.2");
     stand.heal();
@@ -120,12 +121,12 @@ pub(crate) fn a_node_moves(stand: &Stand) -> String {
     format!("same block; followed after {running} and {restarted}")
 }
 
-pub(crate) fn at_rest(stand: &Stand) -> String {
+pub(crate) fn at_rest(stand: &TestBed) -> String {
     let pid = stand.lab.agent("n1");
-    std::thread::sleep(AWAY);
+    std::thread::sleep(AGENT_DOWNTIME);
     let before = figures::cpu(pid);
-    std::thread::sleep(REST);
-    let share = (figures::cpu(pid) - before).as_secs_f64() / REST.as_secs_f64() * 100.0;
+    std::thread::sleep(IDLE_MEASUREMENT_TIME);
+    let share = (figures::cpu(pid) - before).as_secs_f64() / IDLE_MEASUREMENT_TIME.as_secs_f64() * 100.0;
     // A generous limit: five times the target of 0.2 %.
     assert!(share < 1.0, "{share} % of a core");
     assert!(
@@ -141,7 +142,7 @@ fn lab_for_crowd() -> Lab {
 }
 
 /// Measures the time from the agent's start on an empty kernel until the routes to all peers exist.
-pub(crate) fn many_peers(_: &Stand) -> String {
+pub(crate) fn many_peers(_: &TestBed) -> String {
     let lab = lab_for_crowd();
     let times = [(0, 1_000), (1_000, 5_000)].map(|(before, peers)| {
         lab.add_crowd(before..peers);
@@ -149,23 +150,23 @@ pub(crate) fn many_peers(_: &Stand) -> String {
         lab.forget_kernel("n1");
         let start = Instant::now();
         lab.start_agent("n1");
-        lab.wait_for_routes("n1", peers, PROGRAMMED);
+        lab.wait_for_routes("n1", peers, PROGRAMMING_TIMEOUT);
         format!("{:.2} s", start.elapsed().as_secs_f64())
     });
     times.join(", ")
 }
 
 /// Adds 1,000 peers while the agent runs, and measures the time from the last addition until all routes exist.
-pub(crate) fn peers_that_come(_: &Stand) -> String {
+pub(crate) fn peers_added_live(_: &TestBed) -> String {
     let lab = lab_for_crowd();
     lab.add_crowd(0..1_000);
     let start = Instant::now();
-    lab.wait_for_routes("n1", 1_000, PROGRAMMED);
+    lab.wait_for_routes("n1", 1_000, PROGRAMMING_TIMEOUT);
     format!("{} ms", start.elapsed().as_millis())
 }
 
 /// Checks that installing and then uninstalling Tartan leaves a host unchanged.
-pub(crate) fn uninstalled(_: &Stand) -> String {
+pub(crate) fn uninstalled(_: &TestBed) -> String {
     let lab = Lab::beside("t-accept22", &["--nodes", "1", "--pods", "1", "--family", "dual"]);
     let mut host = Host::new(&lab);
     let before = host.seen();

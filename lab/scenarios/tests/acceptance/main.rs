@@ -16,19 +16,19 @@ mod stand;
 mod store;
 mod world;
 
-use stand::Stand;
+use stand::TestBed;
 
 /// One acceptance check: its number, its description, flannel's result, and a function that returns Tartan's result or panics.
 struct Trial {
     number: &'static str,
     what: &'static str,
     flannel: &'static str,
-    run: fn(&Stand) -> String,
+    run: fn(&TestBed) -> String,
 }
 
 #[test]
-fn everything_that_people_try_first() {
-    let stand = Stand::up();
+fn acceptance_checks_pass() {
+    let stand = TestBed::up();
     let mut table = String::from("| | what | flannel | here |\n|---|---|---|---|\n");
     for Trial { number, what, flannel, run } in trials() {
         let figure = run(&stand);
@@ -49,7 +49,7 @@ fn trials() -> Vec<Trial> {
         trial("A6", "overlay device set down and up", "never restored", damage::device_down_and_up),
         trial("A7", "overlay device deleted", "traffic never comes back", damage::device_deleted),
         trial("A8", "a peer left while the agent was dead", "entries stay", life::a_peer_leaves),
-        trial("A9", "a peer's MAC address changes", "an old entry leaks", life::a_peer_is_another),
+        trial("A9", "a peer's MAC address changes", "an old entry leaks", life::peer_gets_new_mac),
         trial("A10", "a node's address changes, running and over a restart", "not noticed; another subnet", life::a_node_moves),
         trial("A11", "nodes that start at once, as many as blocks", "one exits in 3 of 10 rounds", store::few_blocks),
         trial("A12", "etcd away for 3 s (`--test etcd`: 20 s)", "0 lost", store::outage),
@@ -66,7 +66,7 @@ fn trials() -> Vec<Trial> {
         trial("A23", "a forged packet of one that is no node", "delivered", damage::forged),
         trial("A24", "all peers behind a cut wire: is it told?", "says ready", world::readiness),
         trial("A25", "start with 1,000 and 5,000 peers", "1.4 s, 6.2 s", life::many_peers),
-        trial("A26", "1,000 peers added live: after the last", "30 ms", life::peers_that_come),
+        trial("A26", "1,000 peers added live: after the last", "30 ms", life::peers_added_live),
         trial("A27", "a block reserved for a node", "undone at once", world::reservation),
         trial("A28", "two networks on the same nodes", "works", world::two_networks),
         trial("A29", "at rest for 5 s: share of a core, programs started", "0.9 %, 4 a second", life::at_rest),

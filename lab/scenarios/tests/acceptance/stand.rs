@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 use tartan_scenarios::{Lab, Run, holds_within};
 
 /// Maximum time to repair damage: five times the target.
-const REPAIR: Duration = Duration::from_secs(5);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shared lab. Each acceptance check must leave it in its original state.
-pub(crate) struct Stand {
+pub(crate) struct TestBed {
     pub(crate) lab: Lab,
 }
 
-impl Stand {
-    pub(crate) fn up() -> Stand {
+impl TestBed {
+    pub(crate) fn up() -> TestBed {
         let args = ["--store", "etcd", "--nodes", "3", "--pods", "1", "--family", "dual"];
-        Stand { lab: Lab::up("t-accept", &args) }
+        TestBed { lab: Lab::up("t-accept", &args) }
     }
 
     /// Asserts that all pods reach each other, all agents are healthy, and no agent has pending changes.
     pub(crate) fn is_whole(&self, after: &str) {
-        let full = self.lab.full_within(REPAIR);
+        let full = self.lab.full_within(REPAIR_TIMEOUT);
         if full.is_none() {
             let nodes = ["n1", "n2", "n3"].map(|node| {
                 ["status", "ipam", "routes"].map(|verb| self.lab.verb(node, &[verb]).stdout).join("\n")
@@ -35,7 +35,7 @@ impl Stand {
         self.lab.wait_until_healthy(&["n1", "n2", "n3"]);
         for node in ["n1", "n2", "n3"] {
             let rests = || self.lab.ask(node, &["plan"])["steps"].as_array().is_some_and(Vec::is_empty);
-            assert!(holds_within(REPAIR, rests), "after {after} {node} has pending changes");
+            assert!(holds_within(REPAIR_TIMEOUT, rests), "after {after} {node} has pending changes");
         }
     }
 
@@ -73,10 +73,10 @@ impl Stand {
         self.lab.addresses(&format!("default/{pod}"))
     }
 
-    /// Waits until `holds` returns true, and returns the elapsed time as text. Panics after `REPAIR`.
+    /// Waits until `holds` returns true, and returns the elapsed time as text. Panics after `REPAIR_TIMEOUT`.
     pub(crate) fn until(&self, what: &str, holds: impl FnMut() -> bool) -> String {
         let start = Instant::now();
-        assert!(holds_within(REPAIR, holds), "not within {REPAIR:?}: {what}");
+        assert!(holds_within(REPAIR_TIMEOUT, holds), "not within {REPAIR_TIMEOUT:?}: {what}");
         format!("{} ms", start.elapsed().as_millis())
     }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tartan_scenarios::{Lab, Place, inside, wait_until};
 
-use crate::stand::Stand;
+use crate::stand::TestBed;
 
 /// Maximum time for an agent to report that a path has failed or recovered.
-const TOLD: Duration = Duration::from_secs(10);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends a datagram from `from` to `to`, and returns the source address that the receiver sees.
 fn seen(from: &Place, to: &Place) -> IpAddr {
@@ -20,7 +20,7 @@ fn seen(from: &Place, to: &Place) -> IpAddr {
 }
 
 /// Checks the source address of traffic from a pod to the outside, from a pod to a pod, and from a node to another node's pod.
-pub(crate) fn masquerade(stand: &Stand) -> String {
+pub(crate) fn masquerade(stand: &TestBed) -> String {
     let (pod, other) = (Place::pod(&stand.lab, "p1"), Place::pod(&stand.lab, "p2"));
     let node = Place::node(&stand.lab, "n1");
     let outside = Place { netns: stand.lab.netns("outside"), address: "192.0.2.2".parse().unwrap() };
@@ -31,30 +31,30 @@ pub(crate) fn masquerade(stand: &Stand) -> String {
 }
 
 /// Checks that a node behind NAT is reached through its router's public address.
-pub(crate) fn behind_nat(_: &Stand) -> String {
+pub(crate) fn behind_nat(_: &TestBed) -> String {
     let lab = Lab::beside("t-accept19", &["--nodes", "3", "--pods", "1"]);
     lab.put_behind_nat("n3", "172.30.9.9");
     lab.configure("n3", "public_address = \"172.30.9.9\"");
-    lab.full_within(TOLD).expect("a full matrix");
+    lab.full_within(DETECTION_TIMEOUT).expect("a full matrix");
     lab.assert_full(3, &["--protocol", "udp"]);
     "all reach all".into()
 }
 
 /// Checks that a node that is cut off from all its peers reports itself unhealthy, and recovers when the partition ends.
-pub(crate) fn readiness(stand: &Stand) -> String {
+pub(crate) fn readiness(stand: &TestBed) -> String {
     let healthy = || stand.lab.verb("n1", &["status"]).code == 0;
     stand.fault("partition n1 n2");
     stand.fault("partition n1 n3");
     let start = std::time::Instant::now();
-    wait_until("n1 reports that it is unhealthy", TOLD, || !healthy());
+    wait_until("n1 reports that it is unhealthy", DETECTION_TIMEOUT, || !healthy());
     let told = start.elapsed();
     stand.heal();
-    wait_until("n1 is healthy again", TOLD, healthy);
+    wait_until("n1 is healthy again", DETECTION_TIMEOUT, healthy);
     format!("told after {:.1} s", told.as_secs_f64())
 }
 
 /// Reserves a block for a node that does not exist yet, and checks that the node gets the block when it joins.
-pub(crate) fn reservation(stand: &Stand) -> String {
+pub(crate) fn reservation(stand: &TestBed) -> String {
     let pools = |reserved: &str| {
         format!(
             "{{pools: [{{cidr: 10.244.0.0/16{reserved}}}, {{cidr: \"fd00:10:244::/56\", blockSize: 64}}]}}"
@@ -72,7 +72,7 @@ pub(crate) fn reservation(stand: &Stand) -> String {
 }
 
 /// Checks two networks on the same nodes: pods in one network reach each other, and no traffic passes between the networks.
-pub(crate) fn two_networks(stand: &Stand) -> String {
+pub(crate) fn two_networks(stand: &TestBed) -> String {
     let pools = "{pools: [{cidr: 10.99.0.0/16}, {cidr: \"fd00:99::/56\"}], vxlan: {vni: 16777215}}";
     stand.lab.apply("blue", pools).ok();
     for (pod, node) in [("b1", "n1"), ("b2", "n2")] {

@@ -154,7 +154,7 @@ fn start(builds: &Builds) -> [[f64; 3]; 2] {
         lab.start_agent("n1");
         lab.wait_for_routes("n1", PEERS, START_TIMEOUT);
         let time = begin.elapsed();
-        lab.wait_until_at_rest("n1");
+        lab.wait_until_agent_is_idle("n1");
         let cpu = cpu(lab.agent("n1"));
         // Stop the agent: its probes of the unresponsive peers would take CPU time from the next lab.
         lab.end_agent("n1", Signal::SIGKILL);

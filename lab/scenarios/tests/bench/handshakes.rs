@@ -13,7 +13,7 @@ use crate::large_mesh::ready;
 /// The UDP port on which agents receive handshakes and sleeve packets.
 pub(crate) const PORT: u16 = 8473;
 /// Maximum datagram size in bytes.
-const LONGEST: usize = 2048;
+const MAX_DATAGRAM_SIZE: usize = 2048;
 
 /// A handshake engine and a socket for each simulated node.
 pub(crate) struct Handshakes {
@@ -37,7 +37,7 @@ impl Handshakes {
     /// Answers handshakes until `stop` is set.
     pub(crate) fn run(mut self, stop: &AtomicBool) {
         let start = Instant::now();
-        let mut buffer = [0; LONGEST];
+        let mut buffer = [0; MAX_DATAGRAM_SIZE];
         while !stop.load(Ordering::Relaxed) {
             for place in ready(&self.sockets) {
                 while let Ok((length, from)) = self.sockets[place].recv_from(&mut buffer) {

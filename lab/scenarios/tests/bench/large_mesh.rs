@@ -29,17 +29,17 @@ use crate::members::{self, Entry, Host, Members};
 /// Number of simulated nodes.
 const MEMBERS: u32 = 1000;
 /// Maximum time for the agent to see all members as alive, or to exchange keys with all of them.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Interval between samples of the agent's metrics or memory. `LOOKS` is the number of memory samples.
-const LOOK: Duration = Duration::from_secs(1);
-const LOOKS: usize = 10;
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Interval between samples of the agent's metrics or memory. `MEMORY_SAMPLES` is the number of memory samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const MEMORY_SAMPLES: usize = 10;
 /// How long the simulated nodes wait for datagrams before they run their timers.
-const TURN: Duration = Duration::from_millis(10);
+const POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// Number of store entries written in one batch.
-const AT_ONCE: usize = 500;
+const WRITE_BATCH_SIZE: usize = 500;
 /// The agent's metrics for live members (including itself) and for completed handshakes.
-const LIVING: &str = r#"tartan_mesh_members{state="alive"}"#;
-const AGREED: &str = r#"tartan_sleeve_handshakes_total{outcome="completed"}"#;
+const ALIVE_MEMBERS_METRIC: &str = r#"tartan_mesh_members{state="alive"}"#;
+const COMPLETED_HANDSHAKES_METRIC: &str = r#"tartan_sleeve_handshakes_total{outcome="completed"}"#;
 
 /// The threads that simulate the other nodes. They run until this value is dropped.
 struct Crowd {
@@ -61,12 +61,12 @@ fn agent_in_a_large_mesh() {
     let _crowd = Crowd::join(&lab);
     lab.start_agent("n1");
     for (what, sample, least) in [
-        ("the agent sees all members as alive", LIVING, MEMBERS + 1),
-        ("the agent has keys with all others", AGREED, MEMBERS),
+        ("the agent sees all members as alive", ALIVE_MEMBERS_METRIC, MEMBERS + 1),
+        ("the agent has keys with all others", COMPLETED_HANDSHAKES_METRIC, MEMBERS),
     ] {
-        wait_until(what, PATIENCE, || {
+        wait_until(what, CONVERGENCE_TIMEOUT, || {
             // Poll slowly, because each request for metrics adds load to the agent.
-            thread::sleep(LOOK);
+            thread::sleep(SAMPLE_INTERVAL);
             samples(&socket).get(sample).is_some_and(|count| *count >= f64::from(least))
         });
     }
@@ -83,8 +83,8 @@ fn agent_in_a_large_mesh() {
 /// Samples the idle agent for some seconds, and returns its highest resident memory in KiB.
 fn resident(lab: &Lab) -> u64 {
     let agent = lab.agent("n1");
-    let looks = (0..LOOKS).map(|_| {
-        thread::sleep(LOOK);
+    let looks = (0..MEMORY_SAMPLES).map(|_| {
+        thread::sleep(SAMPLE_INTERVAL);
         resident_kib(agent)
     });
     looks.max().unwrap()
@@ -125,7 +125,7 @@ impl Crowd {
             engines.push(handshakes::engine(config, host.node(), seed));
         }
         let learned: Vec<Entry> = host.into_learned();
-        learned.chunks(AT_ONCE).for_each(|some| database.write_all(some).unwrap());
+        learned.chunks(WRITE_BATCH_SIZE).for_each(|some| database.write_all(some).unwrap());
 
         lab.add_outside_addresses();
         allow_many_files();
@@ -187,7 +187,7 @@ fn sockets(lab: &Lab, port: u16) -> Vec<UdpSocket> {
 pub(crate) fn ready(sockets: &[UdpSocket]) -> Vec<usize> {
     let mut fds: Vec<PollFd<'_>> =
         sockets.iter().map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN)).collect();
-    poll(&mut fds, PollTimeout::try_from(TURN).unwrap()).unwrap();
+    poll(&mut fds, PollTimeout::try_from(POLL_TIMEOUT).unwrap()).unwrap();
     let ready = fds.iter().enumerate().filter(|(_, fd)| fd.any() == Some(true));
     ready.map(|(place, _)| place).collect()
 }

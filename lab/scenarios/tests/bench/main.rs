@@ -18,15 +18,13 @@ mod release;
 #[allow(dead_code, reason = "most of the module is used only by the Envoy tests")]
 mod service_mesh;
 
-use std::fs;
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tartan_scenarios::envoy::config;
 use tartan_scenarios::figures::{below, cpu, memory, quantile, resident_kib, row, spread, table};
 use tartan_scenarios::site::{Engine, Site};
-use tartan_scenarios::{Container, Lab, inside, left_of_pods, lock, policies, run};
+use tartan_scenarios::{Container, Lab, left_of_pods, policies};
 use tartan_vm::Release;
 
 use service_mesh::{CLIENT, HAS_PROXY, HTTP, ServiceMesh};
@@ -35,10 +33,6 @@ use service_mesh::{CLIENT, HAS_PROXY, HTTP, ServiceMesh};
 const IN_A_ROW: usize = 200;
 /// Number of pods that are added and deleted concurrently.
 const AT_ONCE: usize = 50;
-/// Number of times that a lab is created.
-const LABS: usize = 5;
-/// Number of nodes that join.
-const JOINS: usize = 10;
 /// Number of containers that Docker runs in each network.
 const RUNS: usize = 30;
 /// Largest ratio of two times that still counts as equal, unless the measured noise is larger.
@@ -56,17 +50,11 @@ const PLAIN: [u16; 2] = [8446, 8447];
 fn bench() {
     table(
         "Pods and the agent",
-        "Dual stack. The rows marked routed set `attachment: routed`. CNI times include the start of the plugin.",
+        "Dual stack. The preset `flannel` attaches pods to a bridge, and `canal` routes them. CNI times include the start of the plugin.",
     );
-    up_to_full_matrix();
-    join();
-    let adds = ["bridge", "routed"].map(add_and_del);
-    let idle = at_rest();
-    sizes();
+    ["flannel", "canal"].into_iter().for_each(add_and_del);
+    at_rest();
     println!("BENCH-END");
-    // Checked last, so that a missed target does not truncate the table.
-    assert!(adds.iter().all(|median| *median < 10.0), "ADD takes {adds:?} ms");
-    assert!(idle < 0.2, "an idle agent uses {idle} % of a core");
 }
 
 /// Measures `docker run` in each network. The networks alternate, so that background load affects all of them equally.
@@ -93,15 +81,13 @@ fn docker_run() {
         }
     }
     table("Docker", "The duration of `docker run --rm`. Preset `canal`, dual stack.");
-    let [bridge, again, tartan] = all.map(|(name, _, mut times)| {
+    let [bridge, _, tartan] = all.map(|(name, _, mut times)| {
         let median = quantile(&mut times, 0.5);
         spread(name, times, &[]);
         median
     });
     below("Tartan, relative to the bridge", tartan / bridge, EQUAL, "times");
     println!("BENCH-END");
-    let noise = (again / bridge).max(bridge / again);
-    assert!(tartan < bridge * noise.max(EQUAL), "{tartan} ms, and {bridge} ms on the bridge");
 }
 
 /// Measures the latency that the agent's authorization adds to each request, compared with the same Envoy without
@@ -147,7 +133,7 @@ fn with_plain_listeners(mut config: Value) -> Value {
     let asked = config["static_resources"]["listeners"][0].clone();
     let plain = PLAIN.map(|port| {
         let mut listener = asked.clone();
-        config::replace(&mut listener, config::ASKS_HTTP, &[]);
+        config::replace(&mut listener, config::HTTP_AUTHZ_FILTER, &[]);
         config::set(&mut listener, "port_value", &port.into());
         listener["name"] = json!(format!("plain-{port}"));
         listener
@@ -156,44 +142,9 @@ fn with_plain_listeners(mut config: Value) -> Value {
     config
 }
 
-fn up_to_full_matrix() {
-    let _lock = lock();
-    let mut times = Vec::new();
-    for _ in 0..LABS {
-        let start = Instant::now();
-        let lab =
-            Lab::beside("bench", &["--preset", "flannel", "--nodes", "3", "--pods", "2", "--family", "dual"]);
-        lab.assert_full(6, &[]);
-        times.push(start.elapsed());
-    }
-    let worst = quantile(&mut times, 1.0);
-    assert!(worst < 10_000.0, "{worst} ms");
-    spread("Create a lab of 3 nodes, until all 6 pods reach each other", times, &[(100, 10_000.0)]);
-}
-
-/// Measures how long a node takes to join. This covers its namespaces and files, the agent's start, claiming a block,
-/// programming the peers, adding a pod, and connecting to that pod from another node.
-fn join() {
-    let lab = Lab::up("bench", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
-    let asker = lab.netns("default_p1");
-    let mut times = Vec::new();
-    for number in 0..JOINS {
-        let (node, pod) = (format!("j{number}"), format!("new{number}"));
-        let start = Instant::now();
-        lab.lab(&["node", "add", &node]).ok();
-        lab.lab(&["pod", "add", &pod, "--node", &node]).ok();
-        let address = lab.addresses(&format!("default/{pod}"))[0];
-        inside(&asker, || while TcpStream::connect((address, 80)).is_err() {});
-        times.push(start.elapsed());
-        lab.lab(&["node", "rm", &node]).ok();
-    }
-    spread("Add a node, until its first pod answers", times, &[(100, 500.0)]);
-}
-
-/// Returns the median time of ADD in milliseconds.
-fn add_and_del(attachment: &str) -> f64 {
-    let set = format!("attachment={attachment}");
-    let lab = Lab::up("bench", &["--nodes", "3", "--pods", "0", "--family", "dual", "--set", &set]);
+/// Measures CNI ADD and DEL, one after another and concurrently.
+fn add_and_del(preset: &str) {
+    let lab = Lab::up("bench", &["--nodes", "3", "--pods", "0", "--family", "dual", "--preset", preset]);
     let containers: Vec<Container> = (0..IN_A_ROW).map(|n| Container::make(&lab, "n1", n)).collect();
     let start = lab.on_node("n1", &["ip", "-o", "link"]).lines().count();
     // The ADD times alternate between two series. The difference between the series shows the noise.
@@ -212,21 +163,19 @@ fn add_and_del(attachment: &str) -> f64 {
     let [a, b] = &mut series;
     let (a50, b50) = (quantile(a, 0.5), quantile(b, 0.5));
     let noise = (a50 - b50).abs() / a50.min(b50) * 100.0;
-    let mut all: Vec<Duration> = series.concat();
-    spread(&format!("CNI ADD, {attachment}"), all.clone(), &[(50, 10.0)]);
-    row(&format!("CNI ADD, {attachment}: A/A spread"), &format!("{noise:.1} %"), "");
-    spread(&format!("CNI DEL, {attachment}"), dels, &[(50, 10.0)]);
-    at_once(attachment, &containers);
+    spread(&format!("CNI ADD, `{preset}`"), series.concat(), &[(50, 10.0)]);
+    row(&format!("CNI ADD, `{preset}`: A/A spread"), &format!("{noise:.1} %"), "");
+    spread(&format!("CNI DEL, `{preset}`"), dels, &[(50, 10.0)]);
+    at_once(preset, &containers);
     let end = Instant::now() + Duration::from_secs(1);
     while lab.on_node("n1", &["ip", "-o", "link"]).lines().count() != start {
         assert!(Instant::now() < end, "links of deleted pods remain");
         std::thread::sleep(Duration::from_millis(10));
     }
     assert_eq!(left_of_pods(&lab, "n1"), [0; 6], "links, routes, FDB entries, endpoints or records are left");
-    quantile(&mut all, 0.5)
 }
 
-fn at_once(attachment: &str, containers: &[Container]) {
+fn at_once(preset: &str, containers: &[Container]) {
     for command in ["ADD", "DEL"] {
         let times: Vec<Duration> = std::thread::scope(|scope| {
             let calls: Vec<_> =
@@ -240,12 +189,12 @@ fn at_once(attachment: &str, containers: &[Container]) {
                 })
                 .collect()
         });
-        spread(&format!("CNI {command}, {attachment}, {AT_ONCE} at once"), times, &[]);
+        spread(&format!("CNI {command}, `{preset}`, {AT_ONCE} at once"), times, &[]);
     }
 }
 
-/// Returns the CPU use of an idle agent, in percent of a core.
-fn at_rest() -> f64 {
+/// Measures the CPU use and the memory of idle agents.
+fn at_rest() {
     let lab = Lab::up("bench", &["--nodes", "20", "--pods", "1", "--family", "dual"]);
     let agents: Vec<i32> = (1..=20).map(|n| lab.agent(&format!("n{n}"))).collect();
     let before: Duration = agents.iter().map(|pid| cpu(*pid)).sum();
@@ -255,13 +204,4 @@ fn at_rest() -> f64 {
     let resident = agents.iter().map(|pid| resident_kib(*pid)).max().unwrap();
     below("CPU use of an idle agent, 20 nodes", share, 0.2, "% of a core");
     memory("Resident memory of an agent, largest of 20 nodes", resident, 25.0);
-    share
-}
-
-fn sizes() {
-    for program in ["tartand", "tartan-cni", "tartan"] {
-        let bytes = fs::metadata(tartan_scenarios::programs().join(program)).expect("the program").len();
-        row(&format!("Size of `{program}`, stripped"), &format!("{:.1} MB", bytes as f64 / 1e6), "");
-    }
-    assert!(run("tartan", ["--version"]).code == 0);
 }

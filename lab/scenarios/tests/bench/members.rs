@@ -17,7 +17,7 @@ pub(crate) const PORT: u16 = 8474;
 const SWIM: &[u8] = &[0];
 const COMPARE: &[u8] = &[4];
 /// Maximum datagram size in bytes.
-const LONGEST: usize = 2048;
+const MAX_DATAGRAM_SIZE: usize = 2048;
 /// The simulated time at which nodes join. Each node has its own simulated clock.
 const BEGIN: Now = Now { moment: Duration::from_secs(1), wall_ms: 1_700_000_000_000 };
 /// Simulated time that two nodes get to synchronize during a join. `STEP` is the clock increment.
@@ -27,7 +27,7 @@ const STEP: Duration = Duration::from_millis(10);
 const PERIOD: Duration = Duration::from_secs(1);
 /// Number of members that probe the agent in one batch. `PACE` is the pause between batches. The limit exists because the agent
 /// can buffer only a few hundred datagrams.
-const TOGETHER: usize = 8;
+const PROBE_BATCH_SIZE: usize = 8;
 const PACE: Duration = Duration::from_millis(10);
 
 /// A store entry to write: a key, and a value or `None` to delete the key.
@@ -153,7 +153,7 @@ impl Members {
             }
             if is_awake && Instant::now() >= call_at {
                 call_at = Instant::now() + PACE;
-                for _ in 0..TOGETHER {
+                for _ in 0..PROBE_BATCH_SIZE {
                     self.call(next);
                     next = (next + 1) % self.members.len();
                 }
@@ -164,7 +164,7 @@ impl Members {
     /// Handles the datagrams that a member has received. Returns true if any of them was a valid gossip message.
     fn answer(&mut self, place: usize) -> bool {
         let (member, socket) = (&mut self.members[place], &self.sockets[place]);
-        let (mut buffer, mut is_heard) = ([0; LONGEST], false);
+        let (mut buffer, mut is_heard) = ([0; MAX_DATAGRAM_SIZE], false);
         while let Ok((length, from)) = socket.recv_from(&mut buffer) {
             let Some(message) = self.sealer.open(&buffer[..length]) else { continue };
             is_heard = true;

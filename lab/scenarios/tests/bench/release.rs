@@ -14,7 +14,7 @@ const PODS: usize = 50;
 const TURNS: usize = 10;
 const COMMANDS: [&str; 2] = ["ADD", "DEL"];
 /// Maximum time until the links of deleted pods are gone.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LINK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node that runs the programs of one build, with its measured times.
 pub(crate) struct Node {
@@ -87,7 +87,9 @@ impl Node {
         for (command, times) in COMMANDS.iter().zip(&mut self.times) {
             times.extend(self.containers.iter().map(|container| call(&self.plugin, container, command)));
         }
-        wait_until("links of deleted pods are gone", PATIENCE, || links(lab, self.name) <= self.links);
+        wait_until("links of deleted pods are gone", LINK_REMOVAL_TIMEOUT, || {
+            links(lab, self.name) <= self.links
+        });
     }
 }
 

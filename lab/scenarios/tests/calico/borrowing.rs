@@ -4,7 +4,7 @@ use tartan_model::Cidr;
 use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
 use tartan_scenarios::{Lab, policies, programs, programs_of_54023dff, wait_until};
 
-use crate::{SOON, caller, put, up};
+use crate::{WAIT_TIMEOUT, caller, put, up};
 
 fn one_block(nodes: &str) -> Lab {
     Lab::up(
@@ -20,7 +20,7 @@ fn add_pod(lab: &Lab, node: &str, pod: &str) -> bool {
 /// Waits until `n1` knows at least this many blocks.
 #[track_caller]
 fn wait_for_blocks(lab: &Lab, count: usize) {
-    wait_until(&format!("n1 knows {count} blocks"), SOON, || {
+    wait_until(&format!("n1 knows {count} blocks"), WAIT_TIMEOUT, || {
         let blocks = ["n1", "n2", "n3"].into_iter().flat_map(|node| lab.blocks("n1", node));
         // A borrowed address is listed as a block, too.
         blocks.filter(|block| !block.ends_with("/32")).count() >= count
@@ -74,7 +74,7 @@ fn older_agents_do_not_lend() {
     .unwrap();
     let refused = lab.verb("n1", &["apply", "-f", file.to_str().unwrap()]);
     assert!(refused.code == 2 && refused.stderr.contains("the release on n3"), "{refused:?}");
-    lab.full_within(SOON);
+    lab.full_within(WAIT_TIMEOUT);
     lab.assert_full(4, &[]);
 }
 
@@ -99,9 +99,9 @@ fn loans_that_an_older_agent_can_misuse_are_reported() {
     };
     assert_eq!(warning(), None);
     lab.restart_agent_of(old.path(), lender);
-    wait_until("the borrower names the lender", SOON, || warns_of(lender, "reassign"));
+    wait_until("the borrower names the lender", WAIT_TIMEOUT, || warns_of(lender, "reassign"));
     lab.restart_agent_of(&programs(), lender);
-    wait_until("the upgrade ends the warning", SOON, || warning().is_none());
+    wait_until("the upgrade ends the warning", WAIT_TIMEOUT, || warning().is_none());
 
     lab.restart_agent_of(old.path(), third);
     let host = format!(
@@ -111,16 +111,16 @@ fn loans_that_an_older_agent_can_misuse_are_reported() {
     let file = lab.file(borrower, "host.yaml");
     std::fs::write(&file, host).unwrap();
     lab.verb(borrower, &["apply", "-f", file.to_str().unwrap()]).ok();
-    wait_until("the borrower names the third node", SOON, || warns_of(third, "host endpoints"));
+    wait_until("the borrower names the third node", WAIT_TIMEOUT, || warns_of(third, "host endpoints"));
     lab.lab(&["pod", "rm", "lent"]).ok();
-    wait_until("returning the address ends the warning", SOON, || warning().is_none());
+    wait_until("returning the address ends the warning", WAIT_TIMEOUT, || warning().is_none());
 }
 
 #[test]
 fn a_full_pool_does_not_keep_a_policy_from_being_confirmed() {
     let lab = up("--nodes 1 --pods 0 --set pools=[{\"cidr\":\"10.9.0.0/28\",\"blockSize\":28}]");
     assert!(('a'..='m').all(|pod| add_pod(&lab, "n1", &pod.to_string())));
-    wait_until("the pool is full", SOON, || {
+    wait_until("the pool is full", WAIT_TIMEOUT, || {
         lab.status("n1")["conditions"].to_string().contains("PoolExhausted")
     });
     let passes = || caller(&lab, "default_b", lab.addresses("default/a")[0]).is_some();
@@ -159,7 +159,7 @@ fn fixed_addresses_work_on_any_node() {
             lab.addresses(&format!("default/{pod}")).iter().map(ToString::to_string).collect();
         assert_eq!(assigned.join(" "), addresses);
     }
-    wait_until("n2 announces host routes", SOON, || {
+    wait_until("n2 announces host routes", WAIT_TIMEOUT, || {
         let routes = lab.verb("n1", &["bgp", "routes"]).stdout;
         routes.contains("10.244.8.12/32") && routes.contains("fd00:10:244:8::12/128")
     });
@@ -169,10 +169,10 @@ fn fixed_addresses_work_on_any_node() {
     assert_ne!(lab.lab(&["pod", "add", "twin", "--node", "n1"]).code, 0);
     // The address moves with its pod.
     lab.lab(&["pod", "rm", "db2"]).ok();
-    wait_until("the address is free again", SOON, || {
+    wait_until("the address is free again", WAIT_TIMEOUT, || {
         lab.lab(&["pod", "add", "db2", "--node", "n1"]).code == 0
     });
-    lab.full_within(SOON);
+    lab.full_within(WAIT_TIMEOUT);
     lab.assert_full(4, &[]);
 }
 
@@ -190,13 +190,15 @@ fn a_lost_loan_is_requested_again() {
     lab.end_agent("n2", nix::sys::signal::Signal::SIGKILL);
     let borrowed = lab.etcd_keys("block/").into_iter().filter(|key| key.contains("10.244.8.1"));
     let record = lab.etcd_keys("node/").into_iter().filter(|key| key.contains(node_id(&lab, "n2").as_str()));
-    borrowed.chain(record).collect::<Vec<_>>().iter().for_each(|key| lab.etcd_forget(key));
+    borrowed.chain(record).collect::<Vec<_>>().iter().for_each(|key| lab.etcd_delete(key));
     fix_address(&lab, "heir", "10.244.8.12");
-    wait_until("n1 assigns the address", SOON, || lab.lab(&["pod", "add", "heir", "--node", "n1"]).code == 0);
+    wait_until("n1 assigns the address", WAIT_TIMEOUT, || {
+        lab.lab(&["pod", "add", "heir", "--node", "n1"]).code == 0
+    });
     lab.start_agent("n2");
     let has_block = |block: &str| lab.blocks("n1", "n2").iter().any(|it| it == block);
-    wait_until("the free address is borrowed again", SOON, || has_block("10.244.8.13/32"));
-    wait_until("n2 reports the other pod", SOON, || {
+    wait_until("the free address is borrowed again", WAIT_TIMEOUT, || has_block("10.244.8.13/32"));
+    wait_until("n2 reports the other pod", WAIT_TIMEOUT, || {
         lab.status("n2")["conditions"].to_string().contains("BlockTakenOver")
     });
     assert!(!has_block("10.244.8.12/32"));
@@ -208,7 +210,7 @@ fn node_id(lab: &Lab, node: &str) -> String {
 }
 
 #[test]
-fn a_dead_lender_is_passed_over() {
+fn borrower_skips_a_lender_that_is_down() {
     let lab = Lab::up(
         "t-lender",
         &[
@@ -251,7 +253,7 @@ fn check_small_blocks(ipv4_size: u8, ipv6_size: u8) {
     put(&lab, "IPPool", "ipv4", &format!("{{cidr: 10.9.0.0/24, blockSize: {ipv4_size}}}"));
     put(&lab, "IPPool", "ipv6", &format!("{{cidr: 'fd00:9::/120', blockSize: {ipv6_size}}}"));
     policies::add_pods(&lab, &["a@n1", "b@n2", "c@n2"]);
-    lab.full_within(SOON);
+    lab.full_within(WAIT_TIMEOUT);
     lab.assert_full(3, &[]);
     for address in lab.addresses("default/b") {
         assert!(

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tartan_scenarios::{Lab, inside, policies, run_command};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a lab with the preset `calico` and the given space-separated options.
 #[track_caller]

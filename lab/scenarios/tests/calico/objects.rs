@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tartan_scenarios::{Capture, Lab, holds_within, inside, policies, wait_until};
 
-use crate::{SOON, caller, put, shell, up};
+use crate::{WAIT_TIMEOUT, caller, put, shell, up};
 
 #[test]
-fn nodes_call_pods_from_their_own_address() {
+fn nodes_connect_to_pods_from_their_uplink_address() {
     let lab = up("--nodes 2 --pods 1 --family dual");
     let callers =
         |pod: &str| lab.addresses(pod).into_iter().map(|to| caller(&lab, "n1", to)).collect::<Vec<_>>();
@@ -67,7 +67,7 @@ fn policies_of_administrators_are_enforced() {
         assert!(explained.contains(&format!("wants a node with role=vault; {found}")), "{explained}");
     }
     lab.verb("n1", &["node", "label", "n2", "role=vault"]).ok();
-    wait_until("the node is selected", SOON, || !reaches_n2("default_web"));
+    wait_until("the node is selected", WAIT_TIMEOUT, || !reaches_n2("default_web"));
     let in_block = format!("{}:9000", lab.blocks("n1", "n2")[0].split('/').next().unwrap());
     assert_eq!(lab.verb("n1", &["explain", "web", &in_block]).code, 1);
 
@@ -100,7 +100,7 @@ fn disabled_pools_only_end_masquerading() {
     let listener = inside(&lab.netns("outside"), || TcpListener::bind("192.0.2.2:80")).unwrap();
     let source = || -> IpAddr {
         let to = listener.local_addr().unwrap();
-        inside(&lab.netns("default_p1"), || TcpStream::connect_timeout(&to, SOON)).unwrap();
+        inside(&lab.netns("default_p1"), || TcpStream::connect_timeout(&to, WAIT_TIMEOUT)).unwrap();
         listener.accept().unwrap().1.ip()
     };
     assert_eq!(source().to_string(), "172.30.0.1");
@@ -141,7 +141,7 @@ fn packets_to_unused_service_addresses_do_not_loop() {
                 "ping -c1 -W5 {node}; bash -c 'echo >/dev/udp/{unused}/9999; sleep 0.2; echo >/dev/udp/{node}/9998'"
             ),
         );
-        wait_until("the last datagram arrives", SOON, || capture.text().contains(".9998:"));
+        wait_until("the last datagram arrives", WAIT_TIMEOUT, || capture.text().contains(".9998:"));
         capture.text().matches(".9999:").count()
     };
     let both = || [arrivals("198.51.100.9", "172.30.0.1"), arrivals("2001:db8:1::9", "fd00:30::1")];
@@ -160,10 +160,10 @@ fn a_failed_path_of_one_pool_is_not_blamed_on_another() {
     put(&lab, "IPPool", "direct", "{cidr: 10.9.0.0/16, vxlanMode: Never}");
     put(&lab, "IPPool", "tunnelled", "{cidr: 10.7.0.0/16, vxlanMode: Always, disabled: true}");
     policies::add_pods(&lab, &["c@n1", "d@n2"]);
-    lab.full_within(SOON);
+    lab.full_within(WAIT_TIMEOUT);
     lab.lab(&["fault", "add", "block-udp", "8472"]).ok();
     let problems = || lab.status("n1")["conditions"].to_string();
-    wait_until("the tunnel's failure is reported", SOON, || problems().contains("vxlan"));
+    wait_until("the tunnel's failure is reported", WAIT_TIMEOUT, || problems().contains("vxlan"));
     assert!(!holds_within(Duration::from_secs(3), || problems().contains("direct")), "{}", problems());
     for (client, server) in [("a", "b"), ("a", "d"), ("c", "b"), ("c", "d")] {
         for (client, server) in [(client, server), (server, client)] {
@@ -171,7 +171,9 @@ fn a_failed_path_of_one_pool_is_not_blamed_on_another() {
             let passes = caller(&lab, &format!("default_{client}"), address).is_some();
             assert_eq!(passes, client >= "c" && server >= "c");
             let explains = || lab.verb("n1", &["explain", client, &format!("{server}:80")]).code == 0;
-            wait_until(&format!("explain agrees for {client} and {server}"), SOON, || explains() == passes);
+            wait_until(&format!("explain agrees for {client} and {server}"), WAIT_TIMEOUT, || {
+                explains() == passes
+            });
         }
     }
     assert_eq!(lab.verb("n1", &["explain", "a", "node:n2:80"]).code, 1);

@@ -2,7 +2,7 @@
 
 use tartan_scenarios::{Lab, wait_until};
 
-use crate::{SOON, caller, put, shell, start_bird, up};
+use crate::{WAIT_TIMEOUT, caller, put, shell, start_bird, up};
 
 fn route(lab: &Lab, prefix: &str) -> String {
     lab.on_node("n1", &["ip", "route", "show", "proto", "116", prefix])
@@ -28,12 +28,14 @@ fn a_distant_peer_is_reached_through_its_gateway() {
     let own =
         "router id 192.0.2.2; protocol device {} protocol static { ipv4; route 198.51.100.0/24 blackhole; }";
     start_bird(&lab, "outside", &format!("{own}\n{sessions}"));
-    wait_until("its route is used", SOON, || route(&lab, "198.51.100.0/24").contains("via 172.30.255.253"));
+    wait_until("its route is used", WAIT_TIMEOUT, || {
+        route(&lab, "198.51.100.0/24").contains("via 172.30.255.253")
+    });
     shell(&lab, "outside", "ip address add 198.51.100.1/32 dev lo");
     shell(&lab, "wire", "ip route add 198.51.100.0/24 via 192.0.2.2");
     lab.in_pod("default/p1", &["ping", "-c1", "-W2", "198.51.100.1"]);
     lab.verb("n1", &["delete", "bgppeer", "far"]).ok();
-    wait_until("both routes are gone", SOON, || {
+    wait_until("both routes are gone", WAIT_TIMEOUT, || {
         route(&lab, "192.0.2.2").is_empty() && route(&lab, "198.51.100.0/24").is_empty()
     });
 }
@@ -57,7 +59,7 @@ fn a_longer_path_is_used_if_the_best_ones_next_hop_has_no_route() {
         &config("192.0.2.2", "local as 65000; multihop; ttl security on", "bgp_next_hop = 203.0.113.9"),
     );
     start_bird(&lab, "wire", &config("192.0.2.1", "local as 65001", "bgp_path.prepend(65001)"));
-    wait_until("the shorter path is rejected, and the other is used", SOON, || {
+    wait_until("the shorter path is rejected, and the other is used", WAIT_TIMEOUT, || {
         lab.verb("n1", &["bgp", "routes"]).stdout.contains("no route to the next hop")
             && route(&lab, "198.51.100.0/24").contains("via 172.30.255.254")
     });
@@ -72,13 +74,15 @@ fn routes_with_the_own_as_are_used_only_if_allowed() {
         protocol bgp { local as 65000; neighbor 172.30.0.1 as 64512; error wait time 1, 2;
           ipv4 { import all; export filter { if source != RTS_STATIC then reject; bgp_path.prepend(64512); accept; }; }; }";
     start_bird(&lab, "wire", config);
-    wait_until("the route is listed with its reason", SOON, || {
+    wait_until("the route is listed with its reason", WAIT_TIMEOUT, || {
         lab.verb("n1", &["bgp", "routes"]).stdout.contains("numAllowedLocalASNumbers")
     });
     assert_eq!(route(&lab, "198.51.100.0/24"), "");
     put(&lab, "BGPPeer", "gateway", "{peerIP: 172.30.255.254, asNumber: 65000, numAllowedLocalASNumbers: 1}");
-    wait_until("the route is used", SOON, || route(&lab, "198.51.100.0/24").contains("via 172.30.255.254"));
-    wait_until("the pod is reached", SOON, || {
+    wait_until("the route is used", WAIT_TIMEOUT, || {
+        route(&lab, "198.51.100.0/24").contains("via 172.30.255.254")
+    });
+    wait_until("the pod is reached", WAIT_TIMEOUT, || {
         caller(&lab, "outside", lab.addresses("default/p1")[0]).is_some()
     });
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tartan_scenarios::{Capture, Lab, holds_within, wait_until};
 
-use crate::{SOON, caller, put, shell, start_bird, up};
+use crate::{WAIT_TIMEOUT, caller, put, shell, start_bird, up};
 
 const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
 /// Maximum time for `status` to report that a router has lost its routes.
@@ -18,7 +18,7 @@ fn racks(options: &str) -> Lab {
         let capture =
             Capture::start(&lab.netns_name("tor1"), &[&format!("src {pod} and dst {other} and tcp port 80")]);
         assert_eq!(caller(&lab, "default_p1", other), Some(pod.to_string()));
-        wait_until("the packets cross the spine", SOON, || !capture.text().is_empty());
+        wait_until("the packets cross the spine", WAIT_TIMEOUT, || !capture.text().is_empty());
     }
     lab
 }
@@ -26,7 +26,7 @@ fn racks(options: &str) -> Lab {
 /// Asserts that all pods reach each other without a tunnel, and that `status`, `peers`, `check` and `explain` report this.
 #[track_caller]
 fn assert_reports_are_good(lab: &Lab, nodes: &[&str]) {
-    lab.full_within(SOON);
+    lab.full_within(WAIT_TIMEOUT);
     lab.assert_full(nodes.len(), &[]);
     for node in nodes {
         let is_good = || {
@@ -38,7 +38,7 @@ fn assert_reports_are_good(lab: &Lab, nodes: &[&str]) {
                 && peers.as_array().unwrap().iter().filter(is_reached).count() == nodes.len() - 1
         };
         assert!(
-            holds_within(SOON, is_good),
+            holds_within(WAIT_TIMEOUT, is_good),
             "{}{}",
             lab.verb(node, &["status"]).stdout,
             lab.ask(node, &["peers"])
@@ -68,7 +68,7 @@ fn assert_loss_is_reported(lab: &Lab, lose: &str, restore: &str) {
         lab.verb("n2", &["status"]).stdout
     );
     assert_eq!(caller(lab, "default_p1", lab.addresses("default/p2")[0]), None);
-    wait_until("explain says that packets are lost", SOON, || {
+    wait_until("explain says that packets are lost", WAIT_TIMEOUT, || {
         lab.verb("n1", &["explain", "p1", "p2:80"]).code == 1
     });
     run(restore);

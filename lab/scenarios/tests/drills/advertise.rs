@@ -13,7 +13,7 @@ use tartan_kernel::{Rtnl, netns};
 use tartan_scenarios::{Lab, wait_until};
 
 #[test]
-fn forwarding_does_not_cost_an_advertised_default_route() {
+fn forwarding_keeps_an_advertised_default_route() {
     let lab = Lab::up("t-advertise", &["--nodes", "1", "--pods", "1", "--family", "dual"]);
     // The first advertisement arrives after forwarding is enabled.
     assert_eq!(read(&lab, "ipv6/conf/all/forwarding"), "1");

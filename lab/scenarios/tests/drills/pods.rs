@@ -8,21 +8,21 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tartan_dataplane::Row;
 use tartan_kernel::netns;
-use tartan_scenarios::{Container, Lab, Witness};
+use tartan_scenarios::{Container, KernelObserver, Lab};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[track_caller]
 fn wait_for(holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + REPAIR_TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "not within {REPAIR_TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// Returns the name of the host-side veth of pod p1.
-fn end(witness: &mut Witness) -> String {
+fn end(witness: &mut KernelObserver) -> String {
     let end = witness.state().node.rows.iter().find_map(|row| match row {
         Row::Link(link) if link.alias.ends_with("default/p1") => Some(link.name.to_string()),
         _ => None,
@@ -31,32 +31,32 @@ fn end(witness: &mut Witness) -> String {
 }
 
 #[test]
-fn a_lost_interface_is_made_anew_whenever_and_however_it_was_lost() {
+fn lost_pod_interface_is_recreated() {
     for attachment in ["attachment=routed", "attachment=bridge"] {
         let args = ["--nodes", "2", "--pods", "1", "--family", "dual", "--set", attachment];
         let lab = Lab::up("t-lost", &args);
-        let mut witness = Witness::new(&lab, "n1", "default_p1");
+        let mut witness = KernelObserver::new(&lab, "n1", "default_p1");
         let (before, end) = (witness.state(), end(&mut witness));
         // Delete the interface while the agent is down.
         lab.lab(&["fault", "add", "kill", "n1"]).ok();
         lab.on_node("n1", &["ip", "link", "delete", &end]);
         lab.lab(&["fault", "clear"]).ok();
-        witness.wait_for(&before, PATIENCE).unwrap();
+        witness.wait_for(&before, REPAIR_TIMEOUT).unwrap();
         lab.assert_full(2, &[]);
         // Move the host-side veth to another namespace, and leave the pod's end in place.
         lab.on_node("n1", &["ip", "link", "set", &end, "netns", &lab.netns_name("outside")]);
-        witness.wait_for(&before, PATIENCE).unwrap();
+        witness.wait_for(&before, REPAIR_TIMEOUT).unwrap();
         lab.assert_full(2, &[]);
         // Delete the interface from inside the pod.
         lab.in_pod("p1", &["ip", "link", "delete", "eth0"]);
-        witness.wait_for(&before, PATIENCE).unwrap();
+        witness.wait_for(&before, REPAIR_TIMEOUT).unwrap();
         lab.assert_full(2, &[]);
         // If the host-side veth is down, the agent must repair the pod's side before it sets the link up.
         lab.lab(&["fault", "add", "kill", "n1"]).ok();
         lab.on_node("n1", &["ip", "link", "set", &end, "down"]);
         lab.in_pod("p1", &["ip", "address", "flush", "dev", "eth0"]);
         lab.lab(&["fault", "clear"]).ok();
-        witness.wait_for(&before, PATIENCE).unwrap();
+        witness.wait_for(&before, REPAIR_TIMEOUT).unwrap();
         lab.assert_full(2, &[]);
         assert_eq!(lab.ask("n1", &["status"])["healthy"], true);
         // Without Tartan's alias, the link counts as foreign, and the agent must not touch it or its pod.
@@ -67,7 +67,7 @@ fn a_lost_interface_is_made_anew_whenever_and_however_it_was_lost() {
         assert_eq!(index(), index_before);
         lab.assert_full(2, &[]);
         lab.on_node("n1", &["ip", "link", "set", &end, "alias", "tartan pod default/p1"]);
-        witness.wait_for(&before, PATIENCE).unwrap();
+        witness.wait_for(&before, REPAIR_TIMEOUT).unwrap();
         wait_for(|| status().contains("\"healthy\":true"));
         // A pending retry must not recreate the link either. Wait for two retry intervals of one second.
         std::thread::sleep(Duration::from_millis(2500));
@@ -76,9 +76,9 @@ fn a_lost_interface_is_made_anew_whenever_and_however_it_was_lost() {
 }
 
 #[test]
-fn an_interface_is_not_resized_before_its_inside() {
+fn host_side_mtu_changes_only_after_the_pod_side() {
     let lab = Lab::up("t-lost", &["--nodes", "1", "--pods", "1"]);
-    let end = end(&mut Witness::new(&lab, "n1", "default_p1"));
+    let end = end(&mut KernelObserver::new(&lab, "n1", "default_p1"));
     let read = |what: &str| lab.on_node("n1", &["cat", &format!("/sys/class/net/{end}/{what}")]);
     let (index, mtu) = (read("ifindex"), read("mtu"));
     lab.in_pod("p1", &["sh", "-c", "ip link set eth0 down && ip link set eth0 name eth9"]);
@@ -98,7 +98,7 @@ fn an_interface_is_not_resized_before_its_inside() {
 }
 
 #[test]
-fn a_pod_that_cannot_be_repaired_is_named() {
+fn unrepairable_pod_is_reported() {
     let lab = Lab::up("t-lost", &["--nodes", "1", "--pods", "0", "--set", "attachment=routed"]);
     let container = Container::make(&lab, "n1", 1);
     container.add();
@@ -139,7 +139,7 @@ fn a_pod_that_cannot_be_repaired_is_named() {
 }
 
 #[test]
-fn pods_work_on_a_node_whose_defaults_are_against_them() {
+fn pods_work_despite_unsuitable_sysctl_defaults() {
     for attachment in ["attachment=routed", "attachment=bridge"] {
         let args = ["--nodes", "2", "--pods", "1", "--family", "dual", "--set", attachment];
         let lab = Lab::up("t-defaults", &args);

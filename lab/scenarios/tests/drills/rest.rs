@@ -15,17 +15,17 @@ use tartan_scenarios::{Lab, wait_until_traced};
 /// The system calls to trace: those that start a program, and those that send a netlink request.
 const TRACED: &str = "trace=execve,execveat,fork,vfork,clone,clone3,sendto,sendmsg";
 /// Number of netlink dumps in one full read of the kernel state: links, and the addresses and routes of both families.
-const DUMPS_OF_A_LOOK: usize = 5;
+const DUMPS_PER_READ: usize = 5;
 /// Number of times that the storm test creates and deletes a link.
 const CHANGES: usize = 100;
 
 #[test]
-fn an_agent_at_rest_reads_nothing_and_starts_nothing() {
+fn idle_agent_reads_no_kernel_state_and_starts_no_process() {
     watch(Duration::from_secs(5));
 }
 
 #[test]
-fn a_storm_of_foreign_links_costs_one_look_in_a_while() {
+fn foreign_link_storm_causes_only_rate_limited_reads() {
     let lab = Lab::up("t-storm", &["--nodes", "1", "--pods", "1", "--family", "dual"]);
     let node = netns::open(&lab.netns("n1")).expect("the node");
     let mut storm = Rtnl::open_in(node.as_fd()).expect("its kernel");
@@ -38,7 +38,7 @@ fn a_storm_of_foreign_links_costs_one_look_in_a_while() {
         }
         std::thread::sleep(Duration::from_millis(300));
     });
-    let looks = heard.lines().filter(|line| is_dump(line)).count() / DUMPS_OF_A_LOOK;
+    let looks = heard.lines().filter(|line| is_dump(line)).count() / DUMPS_PER_READ;
     let most = start.elapsed().as_millis() / 100 + 5;
     assert!(looks > 1 && looks as u128 <= most, "{looks} reads of the kernel state, expected 2 to {most}");
 }

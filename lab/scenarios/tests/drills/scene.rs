@@ -12,7 +12,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage, route::RouteHeade
 use tartan_dataplane::{KernelState, Link, Row, Step};
 use tartan_kernel::{Kernel, Marks, Request, Rtnl, netns};
 use tartan_model::{Cidr, IfName, Mtu};
-use tartan_scenarios::{Lab, Probe, State, Witness, wait_until};
+use tartan_scenarios::{KernelObserver, Lab, Probe, State, wait_until};
 
 /// The node that is damaged, and the pod on it whose state is observed.
 const NODE: &str = "n1";
@@ -32,7 +32,7 @@ pub(crate) enum Pair {
 }
 
 /// A running lab, and the state of the node before any damage.
-pub(crate) struct Scene {
+pub(crate) struct DrillFixture {
     pub(crate) lab: Lab,
     pub(crate) before: State,
     /// The node's kernel state just before the current damage.
@@ -42,7 +42,7 @@ pub(crate) struct Scene {
     addresses: BTreeMap<&'static str, Vec<IpAddr>>,
     /// True if a damage that finds no target, or that fails, must panic.
     strict: bool,
-    witness: Witness,
+    witness: KernelObserver,
     saboteur: Kernel,
     netns: OwnedFd,
 }
@@ -56,21 +56,21 @@ const FOREIGN: [&str; 5] = [
     "ip neigh add 172.30.0.77 lladdr 02:00:00:00:00:77 dev eth0",
 ];
 
-impl Scene {
-    pub(crate) fn new(name: &str, attachment: &str) -> Scene {
+impl DrillFixture {
+    pub(crate) fn new(name: &str, attachment: &str) -> DrillFixture {
         let set = format!("attachment={attachment}");
         let lab = Lab::up(name, &["--nodes", "3", "--pods", "3", "--family", "dual", "--set", &set]);
         for command in FOREIGN {
             lab.on_node(NODE, &command.split(' ').collect::<Vec<_>>());
         }
-        let mut witness = Witness::new(&lab, NODE, POD);
+        let mut witness = KernelObserver::new(&lab, NODE, POD);
         let before = witness.state();
         let end = before.node.rows.iter().find_map(|row| match row {
             Row::Link(link) if link.alias.ends_with("default/p1") => Some(link.name.clone()),
             _ => None,
         });
         let netns = netns::open(&lab.netns(NODE)).expect("the node");
-        Scene {
+        DrillFixture {
             end: end.expect("the host's end of p1"),
             host: before.node.clone(),
             addresses: PODS.map(|pod| (pod, lab.addresses(pod))).into(),
@@ -84,7 +84,11 @@ impl Scene {
     }
 
     /// Applies the damage and waits until it is repaired. Returns the elapsed time, including the time to apply the damage.
-    pub(crate) fn trial(&mut self, damage: fn(&mut Scene), patience: Duration) -> Result<Duration, String> {
+    pub(crate) fn trial(
+        &mut self,
+        damage: fn(&mut DrillFixture),
+        patience: Duration,
+    ) -> Result<Duration, String> {
         self.host = self.saboteur.read(&[]).expect("the node's kernel");
         let start = std::time::Instant::now();
         damage(self);
@@ -93,7 +97,11 @@ impl Scene {
     }
 
     /// Applies the damage while the agent is paused, checks that the state changed, and then waits for the repair.
-    pub(crate) fn frozen_trial(&mut self, damage: fn(&mut Scene), patience: Duration) -> Result<(), String> {
+    pub(crate) fn frozen_trial(
+        &mut self,
+        damage: fn(&mut DrillFixture),
+        patience: Duration,
+    ) -> Result<(), String> {
         self.host = self.saboteur.read(&[]).expect("the node's kernel");
         self.signal(nix::sys::signal::Signal::SIGSTOP);
         self.wait_until_stopped();
@@ -130,13 +138,13 @@ impl Scene {
     }
 
     /// Removes each of Tartan's kernel rows for which `test` returns true.
-    pub(crate) fn remove(&mut self, test: impl Fn(&Scene, &Row) -> bool) {
+    pub(crate) fn remove(&mut self, test: impl Fn(&DrillFixture, &Row) -> bool) {
         let rows: Vec<Row> = self.host.rows.iter().filter(|row| test(self, row)).cloned().collect();
         self.take(rows.into_iter().map(|row| Step::Remove { row }).collect());
     }
 
     /// Replaces each kernel row for which `to` returns a new row.
-    pub(crate) fn change(&mut self, to: impl Fn(&Scene, &Row) -> Option<Row>) {
+    pub(crate) fn change(&mut self, to: impl Fn(&DrillFixture, &Row) -> Option<Row>) {
         let steps = self
             .host
             .rows
@@ -171,7 +179,7 @@ impl Scene {
     /// Applies a burst of damages without waiting for repairs in between. Returns the repair time after the last one.
     pub(crate) fn hail(
         &mut self,
-        damages: impl Iterator<Item = (fn(&mut Scene), Duration)>,
+        damages: impl Iterator<Item = (fn(&mut DrillFixture), Duration)>,
         patience: Duration,
     ) -> Result<Duration, String> {
         self.strict = false;
@@ -266,7 +274,7 @@ impl Scene {
     }
 
     /// Checks that the observed pod reaches pods on its own node and on another node, without packet loss.
-    pub(crate) fn goes_on(&self) -> Result<(), String> {
+    pub(crate) fn check_connectivity(&self) -> Result<(), String> {
         let from = self.lab.netns(POD);
         let others = ["default/p4", "default/p2"].into_iter().flat_map(|pod| &self.addresses[pod]);
         let probes: Vec<_> =

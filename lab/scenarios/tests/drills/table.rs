@@ -3,7 +3,7 @@
 use tartan_dataplane::{Fdb, LinkKind, Neighbor, Route, RouteKind, Row};
 use tartan_model::Mac;
 
-use crate::scene::{Pair, Scene, another_mtu};
+use crate::scene::{DrillFixture, Pair, another_mtu};
 
 /// One kind of damage, and the pods that it must not affect.
 pub(crate) struct Drill {
@@ -12,14 +12,14 @@ pub(crate) struct Drill {
     pub(crate) attachments: &'static [&'static str],
     /// Two pods that must lose no packets during the drill.
     pub(crate) bystanders: Pair,
-    pub(crate) damage: fn(&mut Scene),
+    pub(crate) damage: fn(&mut DrillFixture),
     /// Manual cleanup, for the part of the damage that the agent must not undo.
-    pub(crate) mend: Option<fn(&Scene)>,
+    pub(crate) mend: Option<fn(&DrillFixture)>,
 }
 
 impl Drill {
     /// Runs the drill's manual cleanup, if it has one.
-    pub(crate) fn mend(&self, scene: &Scene) {
+    pub(crate) fn mend(&self, scene: &DrillFixture) {
         if let Some(mend) = self.mend {
             mend(scene);
         }
@@ -34,7 +34,7 @@ const fn drill(
     name: &'static str,
     attachments: &'static [&'static str],
     bystanders: Pair,
-    damage: fn(&mut Scene),
+    damage: fn(&mut DrillFixture),
 ) -> Drill {
     Drill { name, attachments, bystanders, damage, mend: None }
 }
@@ -139,8 +139,8 @@ pub(crate) const DRILLS: &[Drill] = &[
         name: "the whole main table flushed",
         attachments: BOTH,
         bystanders: Pair::Elsewhere,
-        damage: Scene::flush_routes,
-        mend: Some(Scene::restore_routes),
+        damage: DrillFixture::flush_routes,
+        mend: Some(DrillFixture::restore_routes),
     },
     drill("net.ipv4.ip_forward = 0", BOTH, Pair::Elsewhere, |scene| scene.write("ipv4/ip_forward", "0")),
     drill("net.ipv6.conf.all.forwarding = 0", BOTH, Pair::Elsewhere, |scene| {
@@ -164,7 +164,7 @@ pub(crate) const DRILLS: &[Drill] = &[
     },
 ];
 
-fn leads_to_remote(scene: &Scene, row: &Row) -> bool {
+fn leads_to_remote(scene: &DrillFixture, row: &Row) -> bool {
     matches!(row, Row::Route(route) if scene.is_remote(&route.dst))
 }
 

@@ -46,7 +46,7 @@ fn assert_settled(lab: &Lab) {
 }
 
 #[test]
-fn the_uplink_changes_and_goes_and_comes_back() {
+fn node_survives_uplink_change_and_replacement() {
     let lab = Lab::up("t-uplink", &["--nodes", "3", "--pods", "2", "--family", "dual"]);
     find_uplink_by_route(&lab);
     let from = lab.netns("default_p2");
@@ -77,7 +77,11 @@ fn the_uplink_changes_and_goes_and_comes_back() {
     // Rename the uplink.
     node(&lab, &["ip link set eth0 down", "ip link set eth0 name up0"]);
     wait_until_healthy(&lab, false);
-    assert_eq!(known(&lab), with("172.30.0.1"), "a node keeps its address and blocks while its uplink is down");
+    assert_eq!(
+        known(&lab),
+        with("172.30.0.1"),
+        "a node keeps its address and blocks while its uplink is down"
+    );
     node(&lab, &["ip link set up0 up", "ip route add default via 172.30.255.254"]);
     wait_until_healthy(&lab, true);
     assert_eq!(status(&lab)["uplink"]["interface"], "up0");

@@ -10,7 +10,9 @@ use serde_json::Value;
 use tartan_scenarios::envoy::{Caller, config};
 use tartan_scenarios::{Probe, policies, wait_until};
 
-use crate::service_mesh::{CLIENT, GREETING, HAS_PROXY, HTTP, PATIENCE, Pod, ServiceMesh, TCP, is_greeted};
+use crate::service_mesh::{
+    CLIENT, GREETING, HAS_PROXY, HTTP, Pod, ServiceMesh, TCP, WAIT_TIMEOUT, is_greeted,
+};
 
 const PODS: [Pod<'static>; 3] =
     [("shop/web", "n1", HAS_PROXY), ("shop/frontend", "n2", CLIENT), ("shop/quiet", "n1", CLIENT)];
@@ -20,9 +22,9 @@ const DENIED: &str = "/admin";
 /// Number of times that the agent is killed.
 const KILLS: usize = 5;
 /// How long requests may still fail after the agent is started again.
-const AWAY: Duration = Duration::from_millis(500);
+const MAX_RECOVERY_TIME: Duration = Duration::from_millis(500);
 /// Maximum latency of the first request after `apply --wait`.
-const SOON: Duration = Duration::from_millis(100);
+const MAX_LATENCY_AFTER_APPLY: Duration = Duration::from_millis(100);
 
 /// Returns a policy that allows `method` on the path `ALLOWED`, and all connections to Envoy's non-HTTP port.
 fn policy(method: &str) -> String {
@@ -35,7 +37,7 @@ fn policy(method: &str) -> String {
 }
 
 /// The path, timing and result of one request.
-struct Asked {
+struct RequestRecord {
     path: &'static str,
     begun: Instant,
     ended: Instant,
@@ -54,7 +56,7 @@ impl Drop for StopOnDrop<'_> {
 
 /// Sends requests continuously while `act` runs, and returns their results. Asserts that no denied request succeeded.
 #[track_caller]
-fn while_asking(mesh: &ServiceMesh, act: impl FnOnce()) -> Vec<Asked> {
+fn with_request_load(mesh: &ServiceMesh, act: impl FnOnce()) -> Vec<RequestRecord> {
     let is_over = AtomicBool::new(false);
     let asked = thread::scope(|scope| {
         let asking = scope.spawn(|| ask_until(mesh, &is_over));
@@ -68,7 +70,7 @@ fn while_asking(mesh: &ServiceMesh, act: impl FnOnce()) -> Vec<Asked> {
     asked
 }
 
-fn ask_until(mesh: &ServiceMesh, is_over: &AtomicBool) -> Vec<Asked> {
+fn ask_until(mesh: &ServiceMesh, is_over: &AtomicBool) -> Vec<RequestRecord> {
     let (netns, server) = (mesh.netns("shop/frontend"), mesh.at("shop/web", HTTP));
     let mut asked = Vec::new();
     let mut caller = None;
@@ -85,7 +87,7 @@ fn ask_until(mesh: &ServiceMesh, is_over: &AtomicBool) -> Vec<Asked> {
                 caller = Some(open);
                 Ok(status)
             });
-            asked.push(Asked { path, begun, ended: Instant::now(), status: status.ok() });
+            asked.push(RequestRecord { path, begun, ended: Instant::now(), status: status.ok() });
         }
         if is_last {
             return asked;
@@ -96,7 +98,7 @@ fn ask_until(mesh: &ServiceMesh, is_over: &AtomicBool) -> Vec<Asked> {
 #[track_caller]
 fn wait_until_served(mesh: &ServiceMesh) {
     let (netns, server) = (mesh.netns("shop/frontend"), mesh.at("shop/web", HTTP));
-    wait_until("requests are served", PATIENCE, || {
+    wait_until("requests are served", WAIT_TIMEOUT, || {
         let caller = Caller::connect(&netns, server, Some((&mesh.pki, "frontend")));
         caller.and_then(|mut caller| caller.request("GET", ALLOWED, &[])).is_ok_and(|status| status == 200)
     });
@@ -132,7 +134,7 @@ fn assert_new_connections_are_closed(mesh: &ServiceMesh) {
 }
 
 #[test]
-fn the_next_request_on_an_open_connection_is_judged_by_the_new_policy() {
+fn new_policy_applies_to_the_next_request_on_an_open_connection() {
     let Some(mesh) = ServiceMesh::up("t-next", "sqlite", &PODS) else { return };
     policies::apply(&mesh.lab, &policy("GET"));
     let _envoy = mesh.start("shop/web", &mesh.sidecar("shop/web"));
@@ -149,7 +151,7 @@ fn the_next_request_on_an_open_connection_is_judged_by_the_new_policy() {
     }
     times.sort();
     // Check only the lower quartile, because other tests may load the machine.
-    assert!(times[times.len() / 4] < SOON, "{times:?}");
+    assert!(times[times.len() / 4] < MAX_LATENCY_AFTER_APPLY, "{times:?}");
 }
 
 #[test]
@@ -168,12 +170,12 @@ fn requests_wait_or_fail_for_a_moment_while_the_agent_restarts() {
     config::set(&mut patient, "timeout", &"5s".into());
     config::set(&mut patient, "num_retries", &1000.into());
     let envoy = mesh.start("shop/web", &patient);
-    let asked = while_asking(&mesh, || {
+    let asked = with_request_load(&mesh, || {
         for _ in 0..KILLS {
             restart(&mesh);
         }
     });
-    let has_answer = |it: &&Asked| it.status == Some(if it.path == ALLOWED { 200 } else { 403 });
+    let has_answer = |it: &&RequestRecord| it.status == Some(if it.path == ALLOWED { 200 } else { 403 });
     let answered = asked.iter().filter(has_answer).count();
     assert_eq!(answered, asked.len(), "with retries, no request fails");
     drop(envoy);
@@ -181,7 +183,7 @@ fn requests_wait_or_fail_for_a_moment_while_the_agent_restarts() {
     config::set(&mut config, "retry_policy", &Value::Null);
     let _envoy = mesh.start("shop/web", &config);
     let mut starts = Vec::new();
-    let asked = while_asking(&mesh, || starts.extend((0..KILLS).map(|_| restart(&mesh))));
+    let asked = with_request_load(&mesh, || starts.extend((0..KILLS).map(|_| restart(&mesh))));
     let failed = asked.iter().filter(|it| !has_answer(it));
     assert!(failed.clone().all(|it| it.status == Some(503)), "failed requests get 503, not 403");
     assert!(failed.count() > 0, "some requests fail while the agent is down");
@@ -191,7 +193,7 @@ fn requests_wait_or_fail_for_a_moment_while_the_agent_restarts() {
     };
     let mut times: Vec<Duration> = starts.iter().map(back).collect();
     times.sort();
-    assert!(times[KILLS / 2] < AWAY, "{times:?}");
+    assert!(times[KILLS / 2] < MAX_RECOVERY_TIME, "{times:?}");
     assert_new_connections_are_closed(&mesh);
     let outcome = probe.finish();
     assert!(outcome.lost.is_empty(), "{outcome:?}");
@@ -213,7 +215,7 @@ fn the_service_mesh_is_switched_off_and_on_again_under_load() {
         policies::apply(&mesh.lab, &network.to_string());
     };
     let (client, greeting) = (mesh.netns("shop/frontend"), mesh.at("shop/web", GREETING));
-    while_asking(&mesh, || {
+    with_request_load(&mesh, || {
         for _ in 0..2 {
             wait_until_served(&mesh);
             switch(false);

@@ -8,7 +8,7 @@ use tartan_scenarios::envoy::{Caller, config};
 use tartan_scenarios::{inside, policies, wait_until};
 
 use crate::service_mesh::{
-    CLIENT, GREETING, HAS_PROXY, HTTP, PATIENCE, ServiceMesh, TCP, is_connected, is_greeted,
+    CLIENT, GREETING, HAS_PROXY, HTTP, ServiceMesh, TCP, WAIT_TIMEOUT, is_connected, is_greeted,
 };
 
 const POLICY: &str = "
@@ -28,12 +28,12 @@ const REDIRECT: &str = "table ip nat { chain redirected { \
     type nat hook prerouting priority -100; tcp dport 9000 redirect to :8443; }; }";
 
 #[test]
-fn without_a_proxy_that_asks_rules_about_requests_let_nothing_in() {
+fn http_rules_allow_nothing_without_an_authorizing_proxy() {
     let pods = [("shop/web", "n1", &[("app", "tradingapp")][..]), ("shop/frontend", "n1", CLIENT)];
     let Some(mesh) = ServiceMesh::up("t-closed", "sqlite", &pods) else { return };
     let client = mesh.netns("shop/frontend");
     let greeting = mesh.at("shop/web", GREETING);
-    wait_until("the server is reachable without a policy", PATIENCE, || is_greeted(&client, greeting));
+    wait_until("the server is reachable without a policy", WAIT_TIMEOUT, || is_greeted(&client, greeting));
     policies::apply(&mesh.lab, POLICY);
     assert!(!is_greeted(&client, greeting), "there is no proxy");
     mesh.wait_for_condition("n1", "NobodyAsks");
@@ -51,7 +51,7 @@ fn without_a_proxy_that_asks_rules_about_requests_let_nothing_in() {
 
     drop(other);
     let _envoy = mesh.start("shop/web", &mesh.sidecar("shop/web"));
-    wait_until("the proxy asks the agent", PATIENCE, || {
+    wait_until("the proxy asks the agent", WAIT_TIMEOUT, || {
         let caller = Caller::connect(&client, mesh.at("shop/web", HTTP), Some((&mesh.pki, "frontend")));
         caller.is_ok_and(|mut caller| caller.request("GET", "/users", &[]).is_ok_and(|status| status == 200))
     });
@@ -59,7 +59,7 @@ fn without_a_proxy_that_asks_rules_about_requests_let_nothing_in() {
 }
 
 #[test]
-fn nobody_passes_with_the_identity_of_another() {
+fn forged_and_stolen_identities_are_denied() {
     let pods = [("shop/web", "n1", HAS_PROXY), ("shop/frontend", "n2", CLIENT), ("jobs/batch", "n2", CLIENT)];
     let Some(mesh) = ServiceMesh::up("t-identity", "sqlite", &pods) else { return };
     policies::apply(&mesh.lab, POLICY);
@@ -76,7 +76,7 @@ fn nobody_passes_with_the_identity_of_another() {
     assert_eq!(ask("jobs/batch", "batch", "POST", &[forged]), 403);
     // A certificate stolen from another pod. Even requests that every client may send are denied.
     assert_eq!(ask("jobs/batch", "frontend", "GET", &[]), 403);
-    wait_until("the other account is reported", PATIENCE, || {
+    wait_until("the other account is reported", WAIT_TIMEOUT, || {
         let rows = mesh.lab.ask("n1", &["denied"]);
         let of_batch = |row: &&Value| row["from"]["pod"] == "jobs/batch";
         rows.as_array().unwrap().iter().filter(of_batch).any(|row| row["reason"] == "certificate")
@@ -92,7 +92,7 @@ fn nobody_passes_with_the_identity_of_another() {
 /// For non-HTTP protocols, Envoy asks the agent only after the client has sent data. By then a server that speaks first has
 /// sent its greeting, so the kernel must block denied clients.
 #[test]
-fn a_server_that_speaks_first_says_nothing_to_those_whom_the_kernel_denies() {
+fn denied_clients_get_no_server_greeting() {
     const POLICY: &str = "
 apiVersion: projectcalico.org/v3
 kind: NetworkPolicy
@@ -121,5 +121,5 @@ spec:
         assert!(!is_connected(&mesh.netns("jobs/batch"), mesh.at("shop/web", port)), "{port}");
     }
     let (friend, greeting) = (mesh.netns("shop/frontend"), mesh.at("shop/web", GREETING));
-    wait_until("an allowed client gets the greeting", PATIENCE, || is_greeted(&friend, greeting));
+    wait_until("an allowed client gets the greeting", WAIT_TIMEOUT, || is_greeted(&friend, greeting));
 }

@@ -54,7 +54,7 @@ const REFUSED: [&str; 24] = [
 ];
 
 #[test]
-fn no_path_opens_what_a_prefix_does_not_contain() {
+fn crafted_paths_cannot_escape_an_allowed_prefix() {
     let pods = [("shop/web", "n1", HAS_PROXY), ("shop/frontend", "n1", CLIENT)];
     let Some(mesh) = ServiceMesh::up("t-paths", "sqlite", &pods) else { return };
     policies::apply(&mesh.lab, POLICY);

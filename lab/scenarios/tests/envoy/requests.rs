@@ -4,7 +4,7 @@ use serde_json::Value;
 use tartan_scenarios::envoy::{Caller, Envoy, VERSIONS, cached, config};
 use tartan_scenarios::{metrics, policies, wait_until};
 
-use crate::service_mesh::{CLIENT, HAS_PROXY, HTTP, PATIENCE, ServiceMesh, TCP};
+use crate::service_mesh::{CLIENT, HAS_PROXY, HTTP, ServiceMesh, TCP, WAIT_TIMEOUT};
 
 /// The stores to test with. Only the first store is tested with all Envoy versions.
 const STORES: [&str; 2] = ["sqlite", "gossip"];
@@ -54,7 +54,7 @@ const REQUESTS: [(&str, &str, &str, u16); 12] = [
 ];
 
 #[test]
-fn requests_are_judged_by_method_path_and_account() {
+fn requests_are_authorized_by_method_path_and_account() {
     let pods = [
         ("shop/web", "n1", HAS_PROXY),
         ("shop/frontend", "n2", CLIENT),
@@ -70,11 +70,11 @@ fn requests_are_judged_by_method_path_and_account() {
             let mut config = mesh.sidecar("shop/web");
             for chain in ["the example", "Istio's"] {
                 let envoy = Envoy::start(&program, &mesh.netns("shop/web"), &config);
-                assert_judged(&mesh, &format!("{store}, {version}, {chain}"));
+                assert_statuses(&mesh, &format!("{store}, {version}, {chain}"));
                 assert_logged(&envoy);
                 drop(envoy);
                 if chain == "the example" {
-                    config::ask_as_istio(&mut config);
+                    config::use_istio_authz_filters(&mut config);
                 }
             }
         }
@@ -108,7 +108,7 @@ fn metrics_count_what_proxies_ask() {
 
 /// Asserts that each request gets its expected status. Each client sends all its HTTP requests on one connection.
 #[track_caller]
-fn assert_judged(mesh: &ServiceMesh, about: &str) {
+fn assert_statuses(mesh: &ServiceMesh, about: &str) {
     let addresses = mesh.lab.addresses("shop/web");
     assert_eq!(addresses.len(), 2, "one of each family");
     for address in addresses {
@@ -136,7 +136,7 @@ fn assert_logged(envoy: &Envoy) {
         let log = envoy.log();
         log.lines().any(|line| line.starts_with("GET /projects/calico 200 ") && line.contains("customer"))
     };
-    wait_until("the access log names the policy", PATIENCE, is_logged);
+    wait_until("the access log names the policy", WAIT_TIMEOUT, is_logged);
 }
 
 /// Asserts that `tartan explain` agrees with Envoy's results, and that `tartan denied` lists a denied request.

@@ -16,9 +16,9 @@ pub(crate) const TCP: u16 = 8445;
 /// The port on which lab pods send a greeting to every client, without a proxy.
 pub(crate) const GREETING: u16 = 80;
 /// Maximum time for a condition or a report to appear.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before concluding that a connection or greeting is blocked.
-const SILENCE: Duration = Duration::from_millis(500);
+const BLOCKED_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Labels of a pod whose Envoy requests authorization from the agent.
 pub(crate) const HAS_PROXY: &[(&str, &str)] = &[("app", "tradingapp"), ("tartan.dev/proxy", "envoy")];
@@ -98,14 +98,14 @@ impl ServiceMesh {
             let is_it = |row: &&Value| row["from"]["pod"] == from && row["request"]["path"] == path;
             rows.as_array().expect("rows").iter().find(is_it).cloned()
         };
-        wait_until(&format!("{from} {path} is reported"), PATIENCE, || find().is_some());
+        wait_until(&format!("{from} {path} is reported"), WAIT_TIMEOUT, || find().is_some());
         find().expect("a row")
     }
 
     /// Waits until a node has a condition with this code.
     #[track_caller]
     pub(crate) fn wait_for_condition(&self, node: &str, code: &str) {
-        wait_until(&format!("{node} reports {code}"), PATIENCE, || {
+        wait_until(&format!("{node} reports {code}"), WAIT_TIMEOUT, || {
             // The condition may make the node unhealthy, so ignore the exit code.
             let status = self.lab.status(node);
             let conditions = status["conditions"].as_array().expect("a list");
@@ -122,10 +122,10 @@ pub(crate) fn is_connected(client: &Path, server: SocketAddr) -> bool {
 /// Returns true if the client can connect and receives data without sending any.
 pub(crate) fn is_greeted(client: &Path, server: SocketAddr) -> bool {
     let Ok(mut stream) = connect(client, server) else { return false };
-    stream.set_read_timeout(Some(SILENCE)).unwrap();
+    stream.set_read_timeout(Some(BLOCKED_TIMEOUT)).unwrap();
     stream.read(&mut [0; 64]).is_ok_and(|length| length > 0)
 }
 
 fn connect(client: &Path, server: SocketAddr) -> io::Result<TcpStream> {
-    inside(client, || TcpStream::connect_timeout(&server, SILENCE))
+    inside(client, || TcpStream::connect_timeout(&server, BLOCKED_TIMEOUT))
 }

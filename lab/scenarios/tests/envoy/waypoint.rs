@@ -32,7 +32,7 @@ spec:
 ";
 
 #[test]
-fn a_waypoint_judges_requests_for_the_pods_behind_it() {
+fn waypoint_authorizes_requests_for_its_pods() {
     let pods = [
         ("shop/orders", "n1", BEHIND),
         ("shop/waypoint", "n2", WAYPOINT),

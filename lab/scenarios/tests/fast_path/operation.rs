@@ -23,7 +23,7 @@ fn reason(bed: &Testbed) -> String {
 }
 
 #[test]
-fn a_network_that_is_off_leaves_the_node_alone() {
+fn disabled_fast_path_leaves_the_node_unchanged() {
     for store in ["sqlite", "etcd", "gossip"] {
         let lab =
             Lab::up("t-fast", &["--nodes", "1", "--pods", "1", "--store", store, "--set", "fastPath=off"]);

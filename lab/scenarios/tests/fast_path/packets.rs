@@ -27,7 +27,7 @@ pub(crate) fn tos_and_ttl(frame: &[u8]) -> (u8, u8) {
 }
 
 #[test]
-fn the_wire_sees_the_same_bytes() {
+fn cached_and_forwarded_frames_are_identical() {
     let bed = Testbed::new(CANAL);
     for family in Family::ALL {
         let pair = Pair::open(&bed.a, &bed.c, family, Type::DGRAM);
@@ -94,7 +94,7 @@ fn hops_are_counted_and_congestion_reaches_the_pod() {
 }
 
 #[test]
-fn a_path_that_narrows_behaves_as_without_the_cache() {
+fn a_lowered_path_mtu_behaves_as_without_the_cache() {
     for options in [CANAL, CALICO] {
         let bed = Testbed::new(options);
         let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM);

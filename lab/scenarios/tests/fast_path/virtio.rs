@@ -21,7 +21,7 @@ use crate::testbed::service;
 const NUMBER: &str = "TARTAN_VIRTIO_NUMBER";
 const OFFLOADS: &str = "TARTAN_VIRTIO_OFFLOADS";
 /// The address on which the second machine listens for the first machine's control connection.
-const MEETING: &str = "192.0.2.2:7000";
+const CONTROL_ADDRESS: &str = "192.0.2.2:7000";
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A shell script that starts the agent and a pod, and prints the CNI result.
@@ -126,9 +126,10 @@ impl Machine {
         let address =
             |ip: &Value| ip["address"].as_str().unwrap().parse::<InterfaceAddress>().unwrap().address();
         let addresses: Vec<IpAddr> = result["ips"].as_array().unwrap().iter().map(address).collect();
-        let mut control = (number == 2).then(|| TcpListener::bind(MEETING).unwrap().accept().unwrap().0);
+        let mut control =
+            (number == 2).then(|| TcpListener::bind(CONTROL_ADDRESS).unwrap().accept().unwrap().0);
         wait_until("the other machine listens", TIMEOUT, || {
-            control = control.take().or_else(|| TcpStream::connect(MEETING).ok());
+            control = control.take().or_else(|| TcpStream::connect(CONTROL_ADDRESS).ok());
             control.is_some()
         });
         let control = control.unwrap();

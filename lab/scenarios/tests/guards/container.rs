@@ -8,7 +8,7 @@ use nix::mount::{MsFlags, mount, umount};
 use tartan_scenarios::{Lab, programs, wait_until};
 
 /// Maximum time for an agent to become healthy.
-const PATIENCE: Duration = Duration::from_secs(10);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a one-node lab whose agent has been killed. Returns `None` if BPF guards are unavailable even outside a container.
 fn lab() -> Option<Lab> {
@@ -55,11 +55,11 @@ impl Drop for Container {
 /// A container's mounts, and the BPF programs pinned there, disappear with the container. The node must stay protected after
 /// that, so the agent uses nftables rules.
 #[test]
-fn rules_guard_where_pins_would_end_with_the_container() {
+fn nftables_guards_are_used_if_pins_would_not_outlive_the_container() {
     let Some(lab) = lab() else { return };
     // A shell is the first process, so the agent's mount namespace is that of its parent.
     let container = Container::start(&lab, "$1 & wait");
-    wait_until("the container's agent is healthy", PATIENCE, || lab.verb("n1", &["status"]).code == 0);
+    wait_until("the container's agent is healthy", HEALTHY_TIMEOUT, || lab.verb("n1", &["status"]).code == 0);
     let found = guards(&lab);
     drop(container);
     assert_eq!(found, "rules");
@@ -69,7 +69,7 @@ fn rules_guard_where_pins_would_end_with_the_container() {
 
 /// Uses the layout of a DaemonSet: /proc/sys is read-only, and the host's sysctls and BPF file system are mounted elsewhere.
 #[test]
-fn programs_guard_where_the_container_has_a_bpf_file_system_of_the_host() {
+fn bpf_guards_are_used_if_the_container_mounts_the_hosts_bpffs() {
     let Some(lab) = lab() else { return };
     let (host, settings) = (lab.file("n1", "host-bpf"), lab.file("n1", "host-sysctl"));
     fs::create_dir(&host).expect("a folder");
@@ -87,7 +87,7 @@ fn programs_guard_where_the_container_has_a_bpf_file_system_of_the_host() {
     // The previous agent has enabled these sysctls, so reset them.
     lab.on_node("n1", &["sysctl", "-qw", "net.ipv4.ip_forward=0", "net.ipv6.conf.all.forwarding=0"]);
     let container = Container::start(&lab, &script);
-    wait_until("the node is healthy", PATIENCE, || lab.verb("n1", &["status"]).code == 0);
+    wait_until("the node is healthy", HEALTHY_TIMEOUT, || lab.verb("n1", &["status"]).code == 0);
     assert_eq!(guards(&lab), "programs");
     lab.lab(&["pod", "add", "p2", "--node", "n1"]).ok();
     lab.assert_full(2, &[]);

@@ -78,7 +78,7 @@ fn forgeries_of_routed_pods_are_denied_on_an_ipv6_underlay() {
 /// Frames to the bridge group addresses bypass all filters. A bridge that learned MAC addresses from them would send other
 /// pods' traffic to the forger.
 #[test]
-fn a_bridge_learns_nothing_from_frames_that_pass_no_filter() {
+fn a_bridge_learns_nothing_from_frames_that_bypass_filters() {
     let testbed = Testbed::new("bridge", "ipv4");
     let group = [0x01, 0x80, 0xc2, 0, 0, 0x0e];
     let netns = netns::open(&testbed.lab.netns("default_p1")).expect("the sender's namespace");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tartan_scenarios::{Lab, wait_until};
 
 /// Maximum time for sessions to be established, or for probes to detect that no peer answers.
-const SOON: Duration = Duration::from_secs(30);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Applies a Calico object on n1 without waiting for other nodes, and returns the command's warnings.
 fn apply(lab: &Lab, kind: &str, name: &str, spec: &str) -> String {
@@ -26,9 +26,9 @@ fn condition(lab: &Lab, node: &str, code: &str) -> String {
 }
 
 #[test]
-fn a_reflector_that_no_bgp_peer_names_is_cut_off_and_says_so() {
+fn a_reflector_without_a_bgp_peer_reports_that_it_is_isolated() {
     let lab = Lab::up("t-apart", &["--preset", "calico", "--nodes", "2", "--pods", "1"]);
-    wait_until("the BGP session is established", SOON, || {
+    wait_until("the BGP session is established", SESSION_TIMEOUT, || {
         lab.ask("n1", &["bgp", "peers"])[0]["state"] == "Established"
     });
     let told = apply(&lab, "BGPPeer", "idle", "nodeSelector: rack == 'r9', peerSelector: all()");
@@ -36,13 +36,15 @@ fn a_reflector_that_no_bgp_peer_names_is_cut_off_and_says_so() {
         told.contains("warning: BGPPeer idle: no effect, because no node matches `nodeSelector`"),
         "{told}"
     );
-    wait_until("n1 is still healthy", SOON, || lab.verb("n1", &["status"]).code == 0);
+    wait_until("n1 is still healthy", SESSION_TIMEOUT, || lab.verb("n1", &["status"]).code == 0);
 
     let told = apply(&lab, "Node", "n1", "bgp: {routeReflectorClusterID: 244.0.0.1}");
     assert!(told.contains("warning: no BGP session with n2: this node is a route reflector"), "{told}");
     let code = "BgpSessionNotConfigured";
-    wait_until("n2 names n1", SOON, || condition(&lab, "n2", code).starts_with("no BGP session with n1: "));
-    wait_until("n1 reports why it is isolated", SOON, || {
+    wait_until("n2 names n1", SESSION_TIMEOUT, || {
+        condition(&lab, "n2", code).starts_with("no BGP session with n1: ")
+    });
+    wait_until("n1 reports why it is isolated", SESSION_TIMEOUT, || {
         condition(&lab, "n1", "Isolated").contains("(n2): no BGP session with n2: ")
     });
     let explained = lab.verb("n1", &["explain", "p1", "p2:80", "-o", "json"]);
@@ -52,6 +54,6 @@ fn a_reflector_that_no_bgp_peer_names_is_cut_off_and_says_so() {
     assert!(problem.starts_with("no BGP session with n2: "), "{explained}");
 
     apply(&lab, "BGPPeer", "reflectors", "peerSelector: kubernetes.io/hostname == 'n1'");
-    assert!(lab.full_within(SOON).is_some(), "the added BGPPeer restores connectivity");
+    assert!(lab.full_within(SESSION_TIMEOUT).is_some(), "the added BGPPeer restores connectivity");
     assert_eq!(condition(&lab, "n1", code), "");
 }

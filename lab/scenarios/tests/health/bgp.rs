@@ -11,7 +11,7 @@ use tartan_scenarios::{Lab, wait_until};
 use crate::{fault, lab, metrics, socket};
 
 /// Maximum time for sessions to be established, also after a partition.
-const SOON: Duration = Duration::from_secs(30);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// BGPConfiguration specs that each end the sessions between nodes. The second refers to a password that no node has.
 const NO_SESSIONS: [&str; 2] =
@@ -33,11 +33,13 @@ fn metrics_and_answers_follow_the_sessions() {
         let now: BTreeMap<String, f64> = metrics(&lab, "n1");
         expected.iter().all(|(name, value)| now.get(&format!("tartan_bgp_{name}")) == Some(value))
     };
-    wait_until("n1 has sessions with both peers", SOON, || is_so(&complete));
+    wait_until("n1 has sessions with both peers", SESSION_TIMEOUT, || is_so(&complete));
     assert_complete(&socket(&lab, "n1"), "tartan_bgp_");
-    plans_name_the_learned_routes_that_go(&lab);
+    assert_plan_lists_removed_learned_routes(&lab);
     let explain = || lab.verb("n1", &["explain", "p1", "p2:80", "-o", "json"]).json();
-    wait_until("the learned route is explained", SOON, || explain()["route"]["sources"][0].is_string());
+    wait_until("the learned route is explained", SESSION_TIMEOUT, || {
+        explain()["route"]["sources"][0].is_string()
+    });
     let fine = explain();
     assert_eq!((&fine["problem"], &fine["mtu"]), (&Value::Null, &1500.into()), "{fine}");
     assert_eq!(fine["route"]["via"], "172.30.0.2");
@@ -51,18 +53,18 @@ fn metrics_and_answers_follow_the_sessions() {
         ("routes_received", 2.0),
         ("routes_used", 2.0),
     ];
-    wait_until("one session has ended", SOON, || is_so(&one_left));
+    wait_until("one session has ended", SESSION_TIMEOUT, || is_so(&one_left));
     assert!(ended() > before);
-    wait_until("the problem is named", SOON, || explain()["problem"].is_string());
-    wait_until("the route is gone", SOON, || explain()["route"].is_null());
+    wait_until("the problem is named", SESSION_TIMEOUT, || explain()["problem"].is_string());
+    wait_until("the route is gone", SESSION_TIMEOUT, || explain()["route"].is_null());
     lab.lab(&["fault", "clear"]).ok();
-    wait_until("n1 has sessions with both peers again", SOON, || is_so(&complete));
-    wait_until("the problem is cleared", SOON, || explain()["problem"].is_null());
+    wait_until("n1 has sessions with both peers again", SESSION_TIMEOUT, || is_so(&complete));
+    wait_until("the problem is cleared", SESSION_TIMEOUT, || explain()["problem"].is_null());
 }
 
-fn plans_name_the_learned_routes_that_go(lab: &Lab) {
+fn assert_plan_lists_removed_learned_routes(lab: &Lab) {
     let is_done = || lab.ask("n1", &["plan"])["steps"] == serde_json::json!([]);
-    wait_until("nothing is left to change", SOON, is_done);
+    wait_until("nothing is left to change", SESSION_TIMEOUT, is_done);
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("alone.yaml");
     let head = "apiVersion: projectcalico.org/v3, kind: BGPConfiguration, metadata: {name: default}";

@@ -4,7 +4,8 @@ use serde_json::Value;
 use tartan_scenarios::{Lab, wait_until};
 
 use crate::{
-    TOLD, assert_has, eventually, fault, log, on_n1, up, wait_for_pods, wait_for_states, wait_for_states_on,
+    REPORT_TIMEOUT, assert_has, eventually, fault, log, on_n1, up, wait_for_pods, wait_for_states,
+    wait_for_states_on,
 };
 
 const FORWARD_CHAIN: &str =
@@ -14,7 +15,7 @@ const FORWARD_CHAIN: &str =
 #[track_caller]
 fn block_of_n2(lab: &Lab) -> String {
     let block = lab.blocks("n2", "n2").remove(0);
-    wait_until("n1 knows the block of n2", TOLD, || lab.blocks("n1", "n2").contains(&block));
+    wait_until("n1 knows the block of n2", REPORT_TIMEOUT, || lab.blocks("n1", "n2").contains(&block));
     block
 }
 
@@ -78,7 +79,7 @@ fn nothing_is_claimed_about_nodes_while_the_store_is_down() {
         answer["header"]["revision"].as_u64().unwrap()
     };
     let before = revision();
-    std::thread::sleep(TOLD / 3);
+    std::thread::sleep(REPORT_TIMEOUT / 3);
     assert_eq!(revision(), before, "idle agents write nothing");
 
     lab.lab(&["store", "stop"]).ok();
@@ -113,9 +114,11 @@ fn repairs_are_logged() {
     let lab = up("--nodes 2 --pods 1");
     let block = &block_of_n2(&lab);
     lab.on_node("n1", &["ip", "route", "del", block]);
-    wait_until("the route is logged", TOLD, || log(&lab, "n1").contains(&format!("restored route {block}")));
+    wait_until("the route is logged", REPORT_TIMEOUT, || {
+        log(&lab, "n1").contains(&format!("restored route {block}"))
+    });
     lab.on_node("n1", &["ip", "link", "del", "tartan.1"]);
-    wait_until("the link is logged", TOLD, || log(&lab, "n1").contains("restored link tartan.1"));
+    wait_until("the link is logged", REPORT_TIMEOUT, || log(&lab, "n1").contains("restored link tartan.1"));
     assert!(!log(&lab, "n1").contains("failed"), "{}", log(&lab, "n1"));
 }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use tartan_scenarios::{run_command, wait_until};
 
-use crate::{TOLD, eventually, log, up};
+use crate::{REPORT_TIMEOUT, eventually, log, up};
 
 #[test]
 fn loops_and_confederation_segments_leave_a_trace() {
@@ -22,7 +22,9 @@ fn loops_and_confederation_segments_leave_a_trace() {
         fs::write(&file, original.replace(old, new)).unwrap();
         run_command(Command::new("birdc").arg("-s").arg(lab.file("r1", "bird.ctl")).arg("configure")).ok();
         eventually(&lab, "bgp routes", 0, &[reason]);
-        wait_until("the route is counted", TOLD, || lab.ask("n1", &["bgp", "peers"])[0]["discarded"] == 1);
+        wait_until("the route is counted", REPORT_TIMEOUT, || {
+            lab.ask("n1", &["bgp", "peers"])[0]["discarded"] == 1
+        });
         assert_eq!(lab.ask("n1", &["bgp", "peers"])[0]["accepted"], 0);
         assert!(log(&lab, "n1").contains(reason));
     }

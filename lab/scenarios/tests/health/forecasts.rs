@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 use tartan_scenarios::policies::{add_pods, only_from};
 use tartan_scenarios::{Lab, wait_until};
 
-use crate::{TOLD, assert_has, eventually, fault, on_n1, up, wait_for_pods, wait_for_states, with_file};
+use crate::{
+    REPORT_TIMEOUT, assert_has, eventually, fault, on_n1, up, wait_for_pods, wait_for_states, with_file,
+};
 
 /// Returns the lab's network with one key changed.
 fn network_with(lab: &Lab, key: &str, value: impl Into<Value>) -> String {
@@ -92,7 +94,7 @@ fn typing_mistakes_in_policies_are_named() {
 }
 
 #[test]
-fn running_pods_go_on_when_their_segment_becomes_routed() {
+fn running_pods_keep_working_when_their_segment_becomes_routed() {
     let lab = up("--preset weave --nodes 2 --pods 1");
     wait_for_pods(&lab, &["p2"]);
     let routed = network_with(&lab, "attachment", "routed");
@@ -101,7 +103,7 @@ fn running_pods_go_on_when_their_segment_becomes_routed() {
         0,
         &["would interrupt the running pods", "default/p2"],
     );
-    assert!(lab.full_within(TOLD).is_some());
+    assert!(lab.full_within(REPORT_TIMEOUT).is_some());
 }
 
 #[test]
@@ -124,13 +126,13 @@ fn a_pool_that_covers_a_route_of_the_machine_is_named() {
 }
 
 #[test]
-fn running_pods_go_on_when_their_network_becomes_a_segment_or_stops_being_one() {
+fn running_pods_keep_working_when_their_network_changes_to_or_from_a_segment() {
     for (from, to) in [("weave", "flannel"), ("flannel", "weave")] {
         let lab = up(&format!("--preset {from} --family dual --store gossip --nodes 2 --pods 1"));
         let changed = network_with(&lab, "preset", to);
         assert_has(&with_file(&lab, "plan --check", &changed), 1, &["would interrupt the running pods"]);
         assert_has(&with_file(&lab, "apply --wait", &changed), 0, &["would interrupt the running pods"]);
-        assert!(lab.full_within(TOLD).is_some(), "from {from} to {to}");
+        assert!(lab.full_within(REPORT_TIMEOUT).is_some(), "from {from} to {to}");
         lab.wait_until_healthy(&["n1", "n2"]);
         let addresses = lab.in_pod("default/p1", &["ip", "-o", "address", "show", "eth0", "scope", "global"]);
         assert_eq!(addresses.lines().count(), 2, "{addresses}");
@@ -141,7 +143,7 @@ fn running_pods_go_on_when_their_network_becomes_a_segment_or_stops_being_one() 
 fn a_pod_of_an_earlier_pool_does_not_keep_its_node_from_getting_a_block() {
     let lab = up("--store gossip --nodes 1 --pods 1");
     lab.apply("default", "{preset: weave, encryption: 'off', pools: [{cidr: 10.32.0.0/12}]}").ok();
-    wait_until("n1 has a block of the new pool", TOLD, || {
+    wait_until("n1 has a block of the new pool", REPORT_TIMEOUT, || {
         lab.status("n1")["networks"][0]["blocks"].to_string().contains("10.32.")
     });
     add_pods(&lab, &["new@n1"]);

@@ -32,11 +32,11 @@ use tartan_scenarios::metrics::{get, samples};
 use tartan_scenarios::{CROWD_POOLS, Lab, Run, figures, holds_within, run_command, wait_until};
 
 /// Maximum time for a fault or a recovery to be reported. The goal is 3 s, but the machine may be busy.
-const TOLD: Duration = Duration::from_secs(15);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time for a fault to be reported when no other test runs on the machine.
-const TOLD_ALONE: Duration = Duration::from_secs(6);
+const REPORT_TIMEOUT_WHEN_ALONE: Duration = Duration::from_secs(6);
 /// Maximum time until every peer has answered a node's first probes.
-const KNOWN: Duration = Duration::from_secs(10);
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Brings up a lab whose agents serve metrics.
 fn lab(args: &[&str]) -> Lab {
@@ -79,7 +79,7 @@ fn assert_has(run: &Run, code: i32, texts: &[&str]) {
 #[track_caller]
 fn eventually(lab: &Lab, words: &str, code: i32, texts: &[&str]) -> Run {
     let mut run = on_n1(lab, words);
-    holds_within(3 * TOLD, || {
+    holds_within(3 * REPORT_TIMEOUT, || {
         has(&run, code, texts) || {
             run = on_n1(lab, words);
             false
@@ -97,7 +97,7 @@ fn wait_for_states<const N: usize>(lab: &Lab, expected: [&str; N]) {
 
 #[track_caller]
 fn wait_for_states_on<const N: usize>(lab: &Lab, viewer: &str, expected: [&str; N]) {
-    wait_until(&format!("{viewer} lists the nodes as {expected:?}"), 3 * TOLD, || {
+    wait_until(&format!("{viewer} lists the nodes as {expected:?}"), 3 * REPORT_TIMEOUT, || {
         let nodes = lab.verb(viewer, &["nodes", "-o", "json"]).json();
         nodes.as_array().unwrap().iter().map(|node| node["state"].as_str().unwrap()).eq(expected)
     });
@@ -172,12 +172,12 @@ fn is(lab: &Lab, node: &str, of: &str, health: &str) -> bool {
 
 #[track_caller]
 fn told(lab: &Lab, node: &str, of: &str, health: &str) {
-    let told = holds_within(TOLD, || is(lab, node, of, health));
+    let told = holds_within(REPORT_TIMEOUT, || is(lab, node, of, health));
     assert!(told, "{node} should report {health}: {}", peer(lab, node, of));
 }
 
-fn all_work(lab: &Lab) {
-    wait_until("every peer answers", KNOWN, || {
+fn wait_until_all_peers_answer(lab: &Lab) {
+    wait_until("every peer answers", FIRST_ANSWER_TIMEOUT, || {
         nodes(lab).iter().all(|node| {
             let peers = lab.ask(node, &["peers"]);
             peers
@@ -191,7 +191,7 @@ fn all_work(lab: &Lab) {
 
 fn heal(lab: &Lab) {
     lab.lab(&["fault", "clear"]).ok();
-    wait_until("every peer answers again", TOLD, || {
+    wait_until("every peer answers again", REPORT_TIMEOUT, || {
         let all = nodes(lab);
         let pairs = all.iter().flat_map(|a| all.iter().map(move |b| (a, b)));
         pairs.filter(|(a, b)| a != b).all(|(a, b)| is(lab, a, b, "works"))
@@ -199,11 +199,11 @@ fn heal(lab: &Lab) {
 }
 
 #[test]
-fn what_is_wrong_with_a_way_is_told_in_words_and_taken_back() {
+fn path_faults_are_explained_and_cleared_after_recovery() {
     for underlay in ["ipv4", "ipv6"] {
         let lab =
             Lab::up("t-health", &["--nodes", "3", "--pods", "1", "--family", "dual", "--underlay", underlay]);
-        all_work(&lab);
+        wait_until_all_peers_answer(&lab);
 
         fault(&lab, "partition n1 n2");
         told(&lab, "n1", "n2", "dead");
@@ -214,7 +214,7 @@ fn what_is_wrong_with_a_way_is_told_in_words_and_taken_back() {
         let status = lab.ask("n1", &["status"]);
         assert_eq!((&status["healthy"], &status["peers"]["up"]), (&true.into(), &1.into()), "{status}");
         // One address family is detected as dead slightly earlier. Until both are, each family has its own warning.
-        wait_until("one warning covers both families", TOLD, || {
+        wait_until("one warning covers both families", REPORT_TIMEOUT, || {
             lab.status("n1")["warnings"].to_string().contains("peer n2: no answer")
         });
         // The agent has removed nothing from the kernel, so the plan is empty.
@@ -243,9 +243,9 @@ fn what_is_wrong_with_a_way_is_told_in_words_and_taken_back() {
 }
 
 #[test]
-fn a_dead_agent_with_a_living_way_is_no_dead_peer() {
+fn a_peer_whose_agent_is_down_is_not_dead_while_its_path_works() {
     let lab = Lab::up("t-health", &["--nodes", "2", "--pods", "1"]);
-    all_work(&lab);
+    wait_until_all_peers_answer(&lab);
     fault(&lab, "kill n2");
     // Wait longer than it takes to detect a dead peer.
     let fell = holds_within(Duration::from_secs(4), || !is(&lab, "n1", "n2", "works"));
@@ -256,21 +256,25 @@ fn a_dead_agent_with_a_living_way_is_no_dead_peer() {
 
 /// There is no pod traffic, and on a direct path the agent could not observe any. Only probes can detect a dead peer.
 #[test]
-fn on_a_direct_path_each_of_many_peers_is_told_in_time() {
+fn on_a_direct_path_one_dead_peer_among_many_is_reported_in_time() {
     let lab = Lab::up("t-health", &["--nodes", "12", "--pods", "0", "--set", "paths=[direct]"]);
-    all_work(&lab);
+    wait_until_all_peers_answer(&lab);
     for last in ["n11", "n12"] {
         fault(&lab, &format!("partition n1 {last}"));
         let start = Instant::now();
-        wait_until("the dead peer is reported", TOLD, || is(&lab, "n1", last, "dead"));
-        figures::promised("a dead peer of 11 on path direct is told", start.elapsed(), TOLD_ALONE);
+        wait_until("the dead peer is reported", REPORT_TIMEOUT, || is(&lab, "n1", last, "dead"));
+        figures::promised(
+            "a dead peer of 11 on path direct is told",
+            start.elapsed(),
+            REPORT_TIMEOUT_WHEN_ALONE,
+        );
     }
 }
 
 #[test]
-fn readiness_follows_the_ways_and_the_store() {
+fn readiness_follows_the_paths_and_the_store() {
     let lab = lab(&["--nodes", "2", "--pods", "1"]);
-    all_work(&lab);
+    wait_until_all_peers_answer(&lab);
     for (path, body) in [("/healthz", "ok\n"), ("/readyz", "ready\n")] {
         assert_eq!(page(&lab, "n1", path), (200, body.into()));
     }
@@ -279,18 +283,18 @@ fn readiness_follows_the_ways_and_the_store() {
     // No peer answers, so the node becomes unready.
     fault(&lab, "block-udp 8472");
     let unready = || page(&lab, "n1", "/readyz");
-    wait_until("n1 is not ready", TOLD, || unready().0 == 503);
+    wait_until("n1 is not ready", REPORT_TIMEOUT, || unready().0 == 503);
     assert!(unready().1.contains("no other node answers"), "{:?}", unready());
     assert_eq!(page(&lab, "n1", "/healthz").0, 200);
     assert!(lab.verb("n1", &["check"]).code == 1 && lab.verb("n1", &["check", "connectivity"]).code == 1);
     heal(&lab);
     // Only the packets that n1 sends are lost, so the message points to the other node's firewall.
     fault(&lab, "one-way n1 n2");
-    wait_until("the message points to the other node's firewall", TOLD, || {
+    wait_until("the message points to the other node's firewall", REPORT_TIMEOUT, || {
         unready().1.contains("but its own probes arrive (one way); check the firewall of the other node")
     });
     heal(&lab);
-    wait_until("n1 is ready again", TOLD, || unready().0 == 200);
+    wait_until("n1 is ready again", REPORT_TIMEOUT, || unready().0 == 200);
     assert!(lab.verb("n1", &["check"]).code == 0 && lab.verb("n1", &["check", "connectivity"]).code == 0);
 
     // A node that has lost its store is unready until the store returns.
@@ -304,7 +308,7 @@ fn readiness_follows_the_ways_and_the_store() {
 }
 
 #[test]
-fn clients_that_take_their_time_hold_nobody_up() {
+fn slow_http_clients_do_not_block_others() {
     let lab = lab(&["--nodes", "1", "--pods", "0"]);
     let socket = socket(&lab, "n1");
     let slow: Vec<UnixStream> = (0..12)
@@ -333,7 +337,7 @@ fn clients_that_take_their_time_hold_nobody_up() {
 }
 
 #[test]
-fn a_bundle_holds_what_helps_and_no_secret() {
+fn a_bundle_contains_diagnostics_and_no_secrets() {
     let lab = Lab::up("t-health", &["--nodes", "2", "--pods", "1"]);
     let folder = tempfile::tempdir().expect("a folder");
     let bundle = |name: &str| {
@@ -391,10 +395,10 @@ fn a_bundle_holds_what_helps_and_no_secret() {
 }
 
 #[test]
-fn thousands_of_peers_cost_what_a_few_do() {
+fn probe_cost_is_bounded_with_thousands_of_peers() {
     const PEERS: usize = 5_000;
     let lab = lab(&["--nodes", "2", "--pods", "1", "--family", "dual", "--set", CROWD_POOLS]);
-    all_work(&lab);
+    wait_until_all_peers_answer(&lab);
     lab.add_crowd(0..PEERS);
     let programmed =
         || page(&lab, "n1", "/readyz").0 == 200 && sum(&metrics(&lab, "n1"), "tartan_peers") > PEERS as f64;
@@ -416,12 +420,12 @@ fn thousands_of_peers_cost_what_a_few_do() {
     // still reported.
     assert_eq!(page(&lab, "n1", "/readyz").0, 200);
     assert!(is(&lab, "n1", "n2", "works"));
-    one_device_is_one_condition(&lab, PEERS);
+    assert_missing_device_is_one_condition(&lab, PEERS);
 }
 
 /// Gives the tunnel device's name to another device, so that all entries that depend on the tunnel are missing too. The agent
 /// must report this as one condition, and still answer liveness probes, because a restart would not help.
-fn one_device_is_one_condition(lab: &Lab, peers: usize) {
+fn assert_missing_device_is_one_condition(lab: &Lab, peers: usize) {
     lab.on_node("n1", &["sh", "-c", "ip link del tartan.1; ip link add tartan.1 type bridge"]);
     let conditions = || {
         let status = lab.status("n1");
@@ -430,7 +434,7 @@ fn one_device_is_one_condition(lab: &Lab, peers: usize) {
     };
     let depends =
         |conditions: &[Value]| conditions.iter().filter_map(|one| one["count"].as_u64()).sum::<u64>();
-    wait_until("all entries on the device are reported missing", TOLD + TOLD, || {
+    wait_until("all entries on the device are reported missing", REPORT_TIMEOUT + REPORT_TIMEOUT, || {
         depends(&conditions()) > 2 * peers as u64
     });
     let shown = conditions();

@@ -7,7 +7,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tartan_scenarios::{Lab, Place, Probe, wait_until};
 
-use crate::{TOLD, all_work, assert_has, eventually, fault, on_n1, peer, up, with_file};
+use crate::{
+    REPORT_TIMEOUT, assert_has, eventually, fault, on_n1, peer, up, wait_until_all_peers_answer, with_file,
+};
 
 /// Maximum number of bytes per second that an idle node with two peers may send and receive.
 const IDLE_BYTES: f64 = 2544.0;
@@ -20,7 +22,9 @@ fn the_largest_packet_is_found_and_the_advice_helps() {
     eventually(&lab, "status", 0, &["degraded", "peer n3", "1250 bytes pass"]);
     assert_eq!(peer(&lab, "n1", "n3")["path_mtu"], 1250);
     assert_has(&on_n1(&lab, "explain p1 p3:80 --probe"), 1, &["large packets are lost"]);
-    wait_until("a third node knows of it", TOLD, || lab.verb("n2", &["explain", "p1", "p3:80"]).code == 1);
+    wait_until("a third node knows of it", REPORT_TIMEOUT, || {
+        lab.verb("n2", &["explain", "p1", "p3:80"]).code == 1
+    });
     lab.apply("default", "{mtu: 1250}").ok();
     eventually(&lab, "check connectivity", 0, &["1250"]);
 }
@@ -38,7 +42,7 @@ fn loss_is_shown_and_ipv6_gets_no_advice_that_it_cannot_follow() {
 }
 
 #[test]
-fn a_blocked_port_is_told_from_a_dead_link() {
+fn a_blocked_port_is_distinguished_from_a_dead_link() {
     let lab = up("--nodes 3 --pods 0");
     fault(&lab, "block-udp 8472 n1 n2");
     eventually(&lab, "status", 0, &["peer n2", "the node answers ping: a firewall blocks UDP port 8472"]);
@@ -59,7 +63,7 @@ fn the_port_of_an_overlay_for_calicos_pools_is_named() {
 #[test]
 fn the_round_trip_does_not_include_pauses_of_the_agent() {
     let lab = up("--nodes 2 --pods 0");
-    all_work(&lab);
+    wait_until_all_peers_answer(&lab);
     let agent = Pid::from_raw(lab.agent("n1"));
     // The round-trip time is smoothed, and on a busy machine the first probe can be slow.
     let round_trip = || peer(&lab, "n1", "n2")["rtt_ms"].as_f64().unwrap();
@@ -74,9 +78,9 @@ fn the_round_trip_does_not_include_pauses_of_the_agent() {
 }
 
 #[test]
-fn a_lossy_link_is_left_for_a_relay() {
+fn traffic_moves_from_a_lossy_link_to_a_relay() {
     let lab = up("--preset weave --nodes 3 --pods 1");
-    all_work(&lab);
+    wait_until_all_peers_answer(&lab);
     let stream =
         || Probe::start(&lab.netns("default_p1"), lab.addresses("default/p2")[0], Duration::from_millis(10));
     let [p1, p2] = ["p1", "p2"].map(|pod| Place::pod(&lab, pod));
@@ -84,11 +88,11 @@ fn a_lossy_link_is_left_for_a_relay() {
     fault(&lab, "loss n1 n2 20");
     // A query changes how an agent probes, so send none until the loss has ended. The lossy link passes 50 datagrams in a row
     // only once in 70,000 attempts.
-    wait_until("no datagram is lost in either direction", 3 * TOLD, || {
+    wait_until("no datagram is lost in either direction", 3 * REPORT_TIMEOUT, || {
         (0..50).all(|_| p1.reaches(&p2, 9000) && p2.reaches(&p1, 9000))
     });
     for (node, other) in [("n1", "n2"), ("n2", "n1")] {
-        wait_until("n3 relays", 3 * TOLD, || peer(&lab, node, other)["via"] == "n3");
+        wait_until("n3 relays", 3 * REPORT_TIMEOUT, || peer(&lab, node, other)["via"] == "n3");
     }
     traffic.finish();
     assert_has(&on_n1(&lab, "status"), 0, &["degraded", "relay", "%"]);
@@ -104,7 +108,7 @@ fn uplink_bytes(lab: &Lab) -> f64 {
 #[test]
 fn an_idle_node_sends_little() {
     let lab = up("--preset weave --nodes 3 --pods 0");
-    all_work(&lab);
+    wait_until_all_peers_answer(&lab);
     // Wait until the MTU is known and the losses during startup are measured. Polling would make the agents probe more often.
     sleep(Duration::from_secs(20));
     let (start, before) = (Instant::now(), uplink_bytes(&lab));

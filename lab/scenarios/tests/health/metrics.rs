@@ -13,10 +13,10 @@ use serde_json::Value;
 use tartan_scenarios::metrics::{exposed, get, reference};
 use tartan_scenarios::{Container, Lab, inside, policies, wait_until};
 
-use crate::{TOLD, all_work, fault, heal, lab, metrics, page, socket, sum};
+use crate::{REPORT_TIMEOUT, fault, heal, lab, metrics, page, socket, sum, wait_until_all_peers_answer};
 
 /// Duration of a packet flood that is long enough to overflow a stopped agent's log buffer.
-const FLOOD: Duration = Duration::from_secs(10);
+const FLOOD_DURATION: Duration = Duration::from_secs(10);
 /// A port that is otherwise unused in the pods.
 const PORT: u16 = 9000;
 /// A staged policy that would deny every connection that pods open.
@@ -27,12 +27,12 @@ metadata: {name: later, namespace: default}
 spec: {selector: all(), types: [Egress]}
 ";
 /// A metric that the `segment` module tests, because two pods can share an address only if the network is one layer 2 segment.
-const OF_SEGMENT: &str = "tartan_address_conflicts";
+const SEGMENT_METRIC: &str = "tartan_address_conflicts";
 /// A metric that the `flows` suite tests, because events are lost only in a flood of connections.
-const OF_FLOOD: &str = "tartan_flow_log_lost_events_total";
+const FLOOD_METRIC: &str = "tartan_flow_log_lost_events_total";
 
 /// Returns the metrics that every node exposes. It omits those of BGP, the sleeve, the mesh and the proxy authorizer.
-fn of_every_node() -> BTreeMap<String, String> {
+fn common_metrics() -> BTreeMap<String, String> {
     let parts = ["tartan_bgp_", "tartan_sleeve_", "tartan_mesh_", "tartan_authorizer_"];
     // The metrics per workload pair need `flow_metrics`, and are tested by the `flows` suite.
     let is_of_pairs = |name: &str| {
@@ -51,7 +51,7 @@ fn root() -> PathBuf {
 #[test]
 fn pods_and_scrapes_do_not_read_the_leases_of_all_nodes() {
     let lab = lab(&["--nodes", "2", "--pods", "1", "--store", "etcd", "--set", "policy=true"]);
-    all_work(&lab);
+    wait_until_all_peers_answer(&lab);
     let is_read = |name: &str| name.contains("store_operations") && name.contains("\"leases\"");
     let reads = || metrics(&lab, "n1").into_iter().filter(|(name, _)| is_read(name)).collect::<Vec<_>>();
     let before = reads();
@@ -64,10 +64,10 @@ fn pods_and_scrapes_do_not_read_the_leases_of_all_nodes() {
 #[test]
 fn every_metric_of_the_reference_is_exposed_and_moves() {
     let lab = lab(&["--nodes", "2", "--pods", "1", "--family", "dual", "--set", "policy=true"]);
-    all_work(&lab);
+    wait_until_all_peers_answer(&lab);
     // These connections are counted at most once a minute, so open this one before the first scrape.
     let (_listener, mut connection) = connect_against_staged_policy(&lab);
-    assert_eq!(exposed(&socket(&lab, "n1")), of_every_node());
+    assert_eq!(exposed(&socket(&lab, "n1")), common_metrics());
     let open = get(&socket(&lab, "n1"), "/metrics", "application/openmetrics-text; version=1.0.0").1;
     assert!(open.ends_with("# EOF\n") && open.contains("# UNIT tartan_probe_rtt_seconds seconds"), "{open}");
 
@@ -101,9 +101,11 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
     lab.on_node("n1", &["ip", "route", "del", route.as_str().expect("a destination")]);
     lab.on_node("n1", &["sh", "-c", "echo 0 > /proc/sys/net/ipv4/ip_forward"]);
     let repairs = |metrics: &BTreeMap<String, f64>| sum(metrics, "tartan_repairs_total");
-    wait_until("both changes are repaired", TOLD, || repairs(&metrics(&lab, "n1")) >= repairs(&before) + 2.0);
+    wait_until("both changes are repaired", REPORT_TIMEOUT, || {
+        repairs(&metrics(&lab, "n1")) >= repairs(&before) + 2.0
+    });
     let mut moved = BTreeMap::new();
-    wait_until("the connection is cached", TOLD, || {
+    wait_until("the connection is cached", REPORT_TIMEOUT, || {
         connection.write_all(b"data").expect("to write");
         moved = metrics(&lab, "n1");
         moved["tartan_fast_path_hits_total"] > before["tartan_fast_path_hits_total"]
@@ -164,11 +166,11 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
 
     // Give the tunnel device's name to a bridge, so that the kernel rejects the agent's changes. Later, overflow the
     // notification buffer of the stopped agent.
-    while_it_sleeps(&lab, || {
+    while_agent_is_stopped(&lab, || {
         lab.on_node("n1", &["sh", "-c", "ip link del tartan.1; ip link add tartan.1 type bridge"]);
     });
     fault(&lab, "block-udp 8472");
-    wait_until("the metrics show the errors", TOLD + TOLD, || {
+    wait_until("the metrics show the errors", REPORT_TIMEOUT + REPORT_TIMEOUT, || {
         let now = metrics(&lab, "n1");
         sum(&now, "tartan_kernel_errors_total") > sum(&before, "tartan_kernel_errors_total")
             && sum(&now, "tartan_probes_lost_total") > sum(&before, "tartan_probes_lost_total")
@@ -180,7 +182,7 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
     overflow(&lab);
     assert!(sum(&metrics(&lab, "n1"), "tartan_kernel_notices_lost_total") > 0.0);
     let more = lab.addresses("default/more")[0];
-    while_it_sleeps(&lab, || flood(&lab, more));
+    while_agent_is_stopped(&lab, || flood(&lab, more));
     assert!(sum(&metrics(&lab, "n1"), "tartan_policy_log_lost_total") > 0.0);
 
     let named: BTreeSet<String> =
@@ -190,8 +192,8 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "tartan_kernel_notices_lost_total",
         "tartan_probes_lost_total",
         "tartan_policy_log_lost_total",
-        OF_SEGMENT,
-        OF_FLOOD,
+        SEGMENT_METRIC,
+        FLOOD_METRIC,
         "tartan_flow_file_skipped_records_total",
         // The `services` suite tests these two metrics.
         "tartan_services",
@@ -204,7 +206,11 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "tartan_policy_staged_denied_pairs",
     ];
     let tried: BTreeSet<String> = named.into_iter().chain(rest.map(Into::into)).collect();
-    assert_eq!(tried, of_every_node().into_keys().collect::<BTreeSet<_>>(), "every metric must be covered by a test");
+    assert_eq!(
+        tried,
+        common_metrics().into_keys().collect::<BTreeSet<_>>(),
+        "every metric must be covered by a test"
+    );
 }
 
 /// Connects p1 to p2, and waits until the agent reports that a staged policy would deny the connection.
@@ -213,7 +219,7 @@ fn connect_against_staged_policy(lab: &Lab) -> (TcpListener, TcpStream) {
     let listener = inside(&lab.netns("default_p2"), || TcpListener::bind(to)).expect("a listener");
     let client = inside(&lab.netns("default_p1"), || TcpStream::connect(to)).expect("a connection");
     policies::apply(lab, STAGED);
-    wait_until("the connection is reported", TOLD, || {
+    wait_until("the connection is reported", REPORT_TIMEOUT, || {
         !lab.ask("n1", &["denied", "--staged"]).as_array().expect("a list").is_empty()
     });
     (listener, client)
@@ -237,7 +243,7 @@ fn flood(lab: &Lab, to: IpAddr) {
     inside(&lab.netns("default_p1"), || {
         let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
         let start = Instant::now();
-        while start.elapsed() < FLOOD {
+        while start.elapsed() < FLOOD_DURATION {
             socket.send_to(b"x", (to, 9)).ok();
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -251,14 +257,14 @@ fn overflow(lab: &Lab) {
     let changes: String = (0..8000).map(|n| format!("link set f txqueuelen {}\n", n + 1)).collect();
     fs::write(&batch, changes).expect("to write");
     lab.on_node("n1", &["ip", "link", "add", "f", "type", "veth", "peer", "name", "g"]);
-    while_it_sleeps(lab, || {
+    while_agent_is_stopped(lab, || {
         lab.on_node("n1", &["ip", "-batch", batch.to_str().expect("text")]);
     });
     lab.on_node("n1", &["ip", "link", "delete", "f"]);
 }
 
 /// Calls `meanwhile` while the agent of n1 is stopped with SIGSTOP.
-fn while_it_sleeps(lab: &Lab, meanwhile: impl FnOnce()) {
+fn while_agent_is_stopped(lab: &Lab, meanwhile: impl FnOnce()) {
     let agent = Pid::from_raw(lab.agent("n1"));
     kill(agent, Signal::SIGSTOP).expect("the agent");
     meanwhile();
@@ -281,7 +287,7 @@ fn named(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_dashboard_and_the_alerts_use_metrics_that_there_are() {
+fn the_dashboard_and_the_alerts_use_only_existing_metrics() {
     let names = sample_names(&reference());
     let text = fs::read_to_string(root().join("deploy/grafana/tartan.json")).expect("the dashboard");
     let dashboard: Value = serde_json::from_str(&text).expect("JSON");

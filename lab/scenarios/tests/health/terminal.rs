@@ -6,7 +6,9 @@ use tartan_scenarios::policies::{add_pods, apply, only_from};
 use tartan_scenarios::{Lab, Run, run_command, wait_until};
 use tempfile::TempDir;
 
-use crate::{TOLD, all_work, eventually, fault, on_n1, up, wait_for_pods, wait_for_states};
+use crate::{
+    REPORT_TIMEOUT, eventually, fault, on_n1, up, wait_for_pods, wait_for_states, wait_until_all_peers_answer,
+};
 
 /// The marker that the shell prints after the command exits.
 const END: &str = "exit code";
@@ -41,7 +43,9 @@ impl Terminal {
 
     #[track_caller]
     fn wait_for(&self, text: &str) {
-        wait_until(&format!("the terminal shows {text:?}"), TOLD, || self.capture("-p").contains(text));
+        wait_until(&format!("the terminal shows {text:?}"), REPORT_TIMEOUT, || {
+            self.capture("-p").contains(text)
+        });
     }
 
     /// Returns the screen's text, and asserts that no line has wrapped.
@@ -81,7 +85,7 @@ fn no_table_of_a_dual_stack_lab_wraps() {
         ));
         add_pods(&lab, &["client@n1", "web@n2"]);
         apply(&lab, &only_from("web", &[]));
-        all_work(&lab);
+        wait_until_all_peers_answer(&lab);
         wait_for_pods(&lab, &["p2", "p3", "web"]);
         if preset == "calico" {
             // The snapshot includes each node's state, so wait until all are healthy.
@@ -110,7 +114,7 @@ fn no_table_of_a_dual_stack_lab_wraps() {
         assert!(screen("nodes").starts_with("NAME  STATE"));
         assert!(Terminal::run(&lab, "", "nodes -o wide").capture("-pJ").contains("SOURCE FOR PODS"));
         let following = Terminal::start(&lab, "", "denied --follow");
-        wait_until("denied --follow has a header", TOLD, || {
+        wait_until("denied --follow has a header", REPORT_TIMEOUT, || {
             on_n1(&lab, "explain client web:80 --probe");
             following.screen().starts_with("FROM")
         });

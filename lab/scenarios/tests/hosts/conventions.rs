@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tartan_scenarios::before::addresses;
 use tartan_scenarios::{Container, Lab, Run, run_plugin};
 
-use crate::PATIENCE;
+use crate::WAIT_TIMEOUT;
 
 /// Runs one of Debian's CNI plugins on a container, chained after Tartan's plugin.
 fn behind(container: &Container, plugin: &str, result: &Value) -> Run {
@@ -16,7 +16,7 @@ fn behind(container: &Container, plugin: &str, result: &Value) -> Run {
 }
 
 #[test]
-fn routes_by_the_gateway_can_be_added_in_every_pod() {
+fn routes_via_the_gateway_can_be_added_in_every_pod() {
     for attachment in ["routed", "bridge"] {
         let set = format!("attachment={attachment}");
         let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "0", "--family", "dual", "--set", &set]);
@@ -36,7 +36,7 @@ fn routes_by_the_gateway_can_be_added_in_every_pod() {
 }
 
 #[test]
-fn podman_asks_for_addresses_by_the_arguments() {
+fn podman_can_request_addresses_through_cni_args() {
     let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "1"]);
     let container = Container::make(&lab, "n1", 1);
     let mut add = container.command("ADD");
@@ -57,6 +57,6 @@ fn podman_asks_for_addresses_by_the_arguments() {
     other.del();
     // The anti-spoofing guards also accept the requested addresses.
     crate::assert_reached(&lab, "p1", "10.244.0.50");
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     container.del();
 }

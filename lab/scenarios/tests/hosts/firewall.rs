@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use tartan_scenarios::streams::{Kind, Stream};
 use tartan_scenarios::{Lab, holds_within, inside, policies};
 
-use crate::{OUTSIDE, PATIENCE};
+use crate::{OUTSIDE, WAIT_TIMEOUT};
 
 /// The stores that agents reach over the network.
 const STORES: [&str; 2] = ["etcd", "gossip"];
@@ -16,7 +16,7 @@ const STORES: [&str; 2] = ["etcd", "gossip"];
 const FAILSAFE: u16 = 22;
 const OTHER: u16 = 8080;
 /// How long to wait for a connection before a port is considered closed.
-const SILENCE: Duration = Duration::from_millis(500);
+const CLOSED_PORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Makes every node a host endpoint. The failsafe ports do not include the store's ports.
 const HOSTS: &str = "
@@ -59,12 +59,12 @@ spec: {selector: role == 'host', types: [Ingress, Egress]}
 
 /// Returns true if a port accepts a connection. Uses a long timeout, for ports that are expected to be open.
 fn answers(from: &Path, address: &str, port: u16) -> bool {
-    answers_within(PATIENCE, from, address, port)
+    answers_within(WAIT_TIMEOUT, from, address, port)
 }
 
 /// Returns true if a port accepts no connection. Uses a short timeout, for ports that are expected to be closed.
 fn is_silent(from: &Path, address: &str, port: u16) -> bool {
-    !answers_within(SILENCE, from, address, port)
+    !answers_within(CLOSED_PORT_TIMEOUT, from, address, port)
 }
 
 fn answers_within(patience: Duration, from: &Path, address: &str, port: u16) -> bool {
@@ -73,7 +73,7 @@ fn answers_within(patience: Duration, from: &Path, address: &str, port: u16) -> 
 }
 
 #[test]
-fn nodes_that_a_policy_closes_go_on() {
+fn nodes_keep_working_under_a_deny_all_host_policy() {
     for store in STORES {
         let lab = Lab::up("t-firewall", &["--nodes", "2", "--pods", "1", "--store", store]);
         let [n1, n2, outside] = ["n1", "n2", "outside"].map(|place| lab.netns(place));
@@ -97,7 +97,10 @@ fn nodes_that_a_policy_closes_go_on() {
 
         policies::apply(&lab, DENY_PODS);
         let pod = lab.netns("default_p2");
-        assert!(answers(&pod, nodes[0].0, OTHER), "{store}: the policy matched the pod's address instead of its node's");
+        assert!(
+            answers(&pod, nodes[0].0, OTHER),
+            "{store}: the policy matched the pod's address instead of its node's"
+        );
         let told = lab.verb("n2", &["explain", "p2", "node:n1:8080"]);
         assert_eq!(told.code, 0, "{store}: {told:?}");
 
@@ -123,6 +126,6 @@ fn nodes_that_a_policy_closes_go_on() {
         lab.end_agent("n2", Signal::SIGTERM);
         lab.start_healthy("n2");
         lab.verb("n2", &["delete", "globalnetworkpolicy", "closed"]).ok();
-        assert!(holds_within(PATIENCE, || is_open(OTHER)), "{store}: nodes stay closed");
+        assert!(holds_within(WAIT_TIMEOUT, || is_open(OTHER)), "{store}: nodes stay closed");
     }
 }

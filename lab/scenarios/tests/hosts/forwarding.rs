@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use tartan_scenarios::{Lab, programs, run_command, wait_until};
 use tempfile::TempDir;
 
-use crate::{PATIENCE, sh, told};
+use crate::{WAIT_TIMEOUT, sh, told};
 
 /// Returns a directory with a `start` script. It runs an agent that sees `settings` in `/etc/docker/daemon.json`.
 fn with_docker_settings(settings: &str) -> TempDir {
@@ -40,7 +40,7 @@ fn forward_policy_becomes_drop_unless_dockers_settings_decline_it() {
         lab.wait_until_healthy(&[node]);
         sh(&lab, node, "iptables-nft -N DOCKER-USER; iptables-nft -I FORWARD -j DOCKER-USER");
         let record = lab.file(node, "forwarding");
-        wait_until("the agent has decided about the policy", PATIENCE, || {
+        wait_until("the agent has decided about the policy", WAIT_TIMEOUT, || {
             !std::fs::read_to_string(&record).unwrap().contains("ip_forward")
         });
         let rules = sh(&lab, node, "iptables-nft -S FORWARD");
@@ -61,7 +61,7 @@ fn status_warns_while_dockers_nftables_backend_leaves_forwarding_unfiltered() {
     lab.start_healthy("n1");
     assert!(!is_reported());
     add_chain("ip docker-bridges", "accept");
-    wait_until("status warns", PATIENCE, is_reported);
+    wait_until("status warns", WAIT_TIMEOUT, is_reported);
     add_chain("inet firewall", "drop");
-    wait_until("a firewall ends the warning", PATIENCE, || !is_reported());
+    wait_until("a firewall ends the warning", WAIT_TIMEOUT, || !is_reported());
 }

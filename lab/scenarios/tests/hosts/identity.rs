@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tartan_scenarios::{Lab, run_command, wait_until};
 
-use crate::PATIENCE;
+use crate::WAIT_TIMEOUT;
 
 /// Returns the name and ID of each node, as listed by `node`.
 fn ids(lab: &Lab, node: &str) -> Vec<(String, String)> {
@@ -24,14 +24,14 @@ fn keep_product(lab: &Lab, node: &str, own: &Value) {
     std::fs::write(&file, copied.to_string()).expect("to write");
 }
 
-fn clones_are_nodes_of_their_own(store: &[&str]) {
+fn assert_clones_become_separate_nodes(store: &[&str]) {
     let lab = Lab::up("t-clone", &[&["--nodes", "3", "--pods", "0"], store].concat());
     lab.lab(&["pod", "add", "w1", "--node", "n1"]).ok();
     let original = lab.ask("n1", &["status"])["id"].clone();
     for node in ["n2", "n3"] {
         lab.verb(node, &["node", "leave"]).ok();
         let pid = lab.file(node, "tartand.pid");
-        wait_until("the agent has ended", PATIENCE, || {
+        wait_until("the agent has ended", WAIT_TIMEOUT, || {
             std::fs::read_to_string(&pid)
                 .map_or(true, |pid| !std::path::Path::new("/proc").join(pid.trim()).exists())
         });
@@ -48,7 +48,7 @@ fn clones_are_nodes_of_their_own(store: &[&str]) {
         lab.start_healthy(node);
         lab.lab(&["pod", "add", &format!("w{}", &node[1..]), "--node", node]).ok();
     }
-    assert!(lab.full_within(PATIENCE).is_some(), "{:?}", ids(&lab, "n1"));
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "{:?}", ids(&lab, "n1"));
     lab.assert_full(3, &[]);
     let nodes = ids(&lab, "n1");
     let all: std::collections::BTreeSet<&String> = nodes.iter().map(|(_, id)| id).collect();
@@ -59,13 +59,13 @@ fn clones_are_nodes_of_their_own(store: &[&str]) {
 }
 
 #[test]
-fn clones_are_nodes_of_their_own_on_sqlite() {
-    clones_are_nodes_of_their_own(&[]);
+fn clones_become_separate_nodes_on_sqlite() {
+    assert_clones_become_separate_nodes(&[]);
 }
 
 #[test]
-fn clones_are_nodes_of_their_own_on_etcd() {
-    clones_are_nodes_of_their_own(&["--store", "etcd"]);
+fn clones_become_separate_nodes_on_etcd() {
+    assert_clones_become_separate_nodes(&["--store", "etcd"]);
 }
 
 #[test]

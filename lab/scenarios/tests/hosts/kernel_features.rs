@@ -7,7 +7,7 @@ use serde_json::Value;
 use tartan_scenarios::{Lab, programs, run_command, wait_until};
 use tempfile::TempDir;
 
-use crate::{PATIENCE, sh, told};
+use crate::{WAIT_TIMEOUT, sh, told};
 
 /// Returns a directory with wrappers for Tartan's programs. They use `LD_PRELOAD` to make both families appear to be missing.
 fn without_families() -> TempDir {
@@ -49,7 +49,7 @@ fn a_missing_family_is_named_once_with_its_kernel_option() {
     lab.end_agent("n1", Signal::SIGTERM);
     sh(&lab, "n1", "nft delete table bridge tartan; nft delete table inet tartan");
     lab.start_agent_of(folder.path(), "n1");
-    wait_until("status names the option, and nothing else", PATIENCE, || {
+    wait_until("status names the option, and nothing else", WAIT_TIMEOUT, || {
         let messages = told(&lab, "n1", "KernelOutOfSync");
         messages.contains("CONFIG_NF_TABLES_BRIDGE") && messages.lines().count() == 1
     });

@@ -3,7 +3,7 @@
 use serde_json::json;
 use tartan_scenarios::{Container, Lab, run_plugin, wait_until};
 
-use crate::{PATIENCE, sh, told};
+use crate::{WAIT_TIMEOUT, sh, told};
 
 #[test]
 fn rules_that_take_a_host_port_or_hold_the_firewall_open_are_named() {
@@ -24,14 +24,14 @@ fn rules_that_take_a_host_port_or_hold_the_firewall_open_are_named() {
          iptables -A FLANNEL-FWD -s 10.244.0.0/16 -j ACCEPT; iptables -A FLANNEL-FWD -d 10.244.0.0/16 -j ACCEPT
          iptables -P FORWARD DROP",
     );
-    wait_until("both are reported", PATIENCE, || {
+    wait_until("both are reported", WAIT_TIMEOUT, || {
         told(&lab, "n1", "HostPortTaken").contains("to 10.244.9.6")
             && told(&lab, "n1", "LeftoverRuleNeeded").contains("FLANNEL-FWD")
     });
     let explained = lab.verb("n1", &["explain", "p1", "node:n1:8080"]);
     assert!(explained.code == 1 && explained.stdout.contains("CNI-DN-old"), "{explained:?}");
     sh(&lab, "n1", told(&lab, "n1", "HostPortTaken").split_once("run: ").unwrap().1);
-    wait_until("the advice frees the port", PATIENCE, || told(&lab, "n1", "HostPortTaken").is_empty());
+    wait_until("the advice frees the port", WAIT_TIMEOUT, || told(&lab, "n1", "HostPortTaken").is_empty());
     container.del();
 }
 
@@ -53,11 +53,11 @@ fn pods_outside_the_range_in_kube_proxys_rules_are_named() {
          iptables -t nat -A KUBE-SERVICES -d 10.96.0.1 -p tcp --dport 443 -j KUBE-SVC-API",
     );
     rule("-A KUBE-SVC-API", "192.168.0.0/16");
-    wait_until("the pod is named", PATIENCE, || {
+    wait_until("the pod is named", WAIT_TIMEOUT, || {
         told(&lab, "n1", "PodsOutsideClusterCidr").contains("default/p1")
     });
     rule("-R KUBE-SVC-API 1", "10.244.0.0/16");
-    wait_until("the warning ends", PATIENCE, || told(&lab, "n1", "PodsOutsideClusterCidr").is_empty());
+    wait_until("the warning ends", WAIT_TIMEOUT, || told(&lab, "n1", "PodsOutsideClusterCidr").is_empty());
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn routed_pods_in_a_network_that_has_become_a_segment_make_the_node_unhealthy() 
     let file = lab.file("n1", "weave.json");
     std::fs::write(&file, network.to_string()).unwrap();
     lab.verb("n1", &["apply", "-f", file.to_str().unwrap()]).ok();
-    wait_until("status names the pod", PATIENCE, || {
+    wait_until("status names the pod", WAIT_TIMEOUT, || {
         told(&lab, "n1", "PodsOutsideSegment").contains("default/p1")
     });
     assert_eq!((lab.verb("n1", &["status"]).code, lab.verb("n1", &["explain", "p1", "p2:80"]).code), (1, 1));

@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 use tartan_scenarios::{Host, Lab};
 
 #[test]
-fn an_agent_outlives_whoever_takes_its_log() {
+fn an_agent_survives_an_unwritable_log() {
     let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "0"]);
     let mut host = Host::new(&lab);
     // Simulate a full disk, and a terminal or journal that has closed its end.

@@ -24,7 +24,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tartan_scenarios::{Lab, wait_until};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const OUTSIDE: &str = "192.0.2.2";
 
 /// Runs a shell command on a node, and panics if it fails.
@@ -61,5 +61,5 @@ fn unset(lab: &Lab, node: &str, key: &str) {
 #[track_caller]
 fn assert_reached(lab: &Lab, pod: &str, address: &str) {
     let reaches = || lab.lab(&["exec", pod, "--", "ping", "-n", "-q", "-c1", "-W1", address]).code == 0;
-    wait_until(&format!("{pod} reaches {address}"), PATIENCE, reaches);
+    wait_until(&format!("{pod} reaches {address}"), WAIT_TIMEOUT, reaches);
 }

@@ -12,7 +12,7 @@ fn address_in(block: &str, number: u8) -> String {
 }
 
 #[test]
-fn a_bridged_pod_is_reached_at_once_under_an_address_of_before() {
+fn a_bridged_pod_with_a_reused_address_is_reachable_at_once() {
     let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
     let own = lab.blocks("n1", "n1");
     let ips: Vec<String> = own.iter().map(|block| address_in(block, 50)).collect();
@@ -31,7 +31,7 @@ fn a_bridged_pod_is_reached_at_once_under_an_address_of_before() {
 }
 
 #[test]
-fn a_bridged_pod_finds_its_gateway_whatever_answers_the_host_gives() {
+fn a_bridged_pod_finds_its_gateway_despite_strict_arp_and_a_firewall() {
     let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
     // Enable strict ARP, and add a firewall that does not allow neighbor discovery.
     let settings = "echo 2 >/proc/sys/net/ipv4/conf/all/arp_ignore

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::json;
 use tartan_scenarios::{Container, Lab, inside, policies};
 
-use crate::{OUTSIDE, PATIENCE};
+use crate::{OUTSIDE, WAIT_TIMEOUT};
 
 /// The addresses of the outside host and of the node, for IPv4 and for IPv6.
 const ENDS: [(&str, &str); 2] = [(OUTSIDE, "172.30.0.1"), ("2001:db8:ffff::2", "fd00:30::1")];
@@ -18,7 +18,7 @@ const ENDS: [(&str, &str); 2] = [(OUTSIDE, "172.30.0.1"), ("2001:db8:ffff::2", "
 const OWN: [u16; 2] = [22, 8082];
 const PUBLISHED: [(u16, u16); 2] = [(8080, 80), (8081, 81)];
 /// How long to wait for a connection before a port is considered closed.
-const SILENCE: Duration = Duration::from_millis(500);
+const CLOSED_PORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A host endpoint for n1's uplink. It has no profile, so it denies all ingress to the node.
 const LINK: &str = "
@@ -48,7 +48,7 @@ const POLICIES: [(&str, &[u16]); 4] = [
 ];
 
 #[test]
-fn a_node_passes_on_what_its_policies_let_pass() {
+fn a_node_forwards_only_what_its_policies_allow() {
     let lab =
         Lab::up("t-passing", &["--nodes", "1", "--pods", "0", "--family", "dual", "--underlay", "dual"]);
     let container = Container::make(&lab, "n1", 1);
@@ -76,7 +76,7 @@ fn assert_answers(lab: &Lab, about: &str, open: &[u16]) {
     let outside = lab.netns("outside");
     let difference = |(client, node): (&str, &str), port: u16| {
         let (address, is_open): (IpAddr, bool) = (node.parse().unwrap(), open.contains(&port));
-        let patience = if is_open { PATIENCE } else { SILENCE };
+        let patience = if is_open { WAIT_TIMEOUT } else { CLOSED_PORT_TIMEOUT };
         let call = || TcpStream::connect_timeout(&SocketAddr::new(address, port), patience);
         let answers = inside(&outside, call).is_ok();
         let told = lab.verb("n1", &["explain", client, &format!("node:n1:{port}")]);

@@ -5,10 +5,10 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use tartan_scenarios::{Lab, wait_until};
 
-use crate::{OUTSIDE, PATIENCE, assert_reached, sh, told, unset, uplink};
+use crate::{OUTSIDE, WAIT_TIMEOUT, assert_reached, sh, told, unset, uplink};
 
 #[test]
-fn a_virtual_address_is_not_the_nodes() {
+fn a_virtual_ip_is_not_used_as_the_node_address() {
     let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1", "--set", "paths=[direct, vxlan]"]);
     // A virtual IP address is permanent, whereas the node's own address from DHCP has a limited lifetime.
     for node in ["1", "2"] {
@@ -32,7 +32,7 @@ fn a_virtual_address_is_not_the_nodes() {
 }
 
 #[test]
-fn of_several_ways_out_the_one_in_use_stays() {
+fn the_current_uplink_is_kept_when_there_are_several() {
     let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1"]);
     lab.end_agent("n1", Signal::SIGTERM);
     unset(&lab, "n1", "interface");
@@ -49,7 +49,9 @@ fn of_several_ways_out_the_one_in_use_stays() {
         ip link add usb0 type veth peer name modem; ip link set usb0 up; ip link set modem up
         ip address add 192.168.8.100/24 dev usb0; ip route add default via 192.168.8.1 metric 50";
     sh(&lab, "n1", modem);
-    wait_until("the preferred default route is reported", PATIENCE, || told(&lab, "n1", "OtherDefaultRoute").contains("usb0"));
+    wait_until("the preferred default route is reported", WAIT_TIMEOUT, || {
+        told(&lab, "n1", "OtherDefaultRoute").contains("usb0")
+    });
     assert_eq!(uplink(&lab, "n1"), "eth0 172.30.0.1/16");
     lab.assert_full(2, &[]);
     // The node keeps its uplink when the uplink's default route disappears, even if the agent restarts in the meantime.
@@ -61,18 +63,18 @@ fn of_several_ways_out_the_one_in_use_stays() {
 }
 
 #[test]
-fn forwarding_by_the_uplink_comes_back() {
+fn forwarding_on_the_uplink_is_restored() {
     let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "1"]);
     assert_reached(&lab, "p1", OUTSIDE);
     // Disable forwarding on the uplink, as systemd-networkd does on each link that it manages.
     sh(&lab, "n1", "echo 0 >/proc/sys/net/ipv4/conf/eth0/forwarding");
     let is_back = || sh(&lab, "n1", "cat /proc/sys/net/ipv4/conf/eth0/forwarding") == "1\n";
-    wait_until("forwarding is back", PATIENCE, is_back);
+    wait_until("forwarding is back", WAIT_TIMEOUT, is_back);
     assert_reached(&lab, "p1", OUTSIDE);
 }
 
 #[test]
-fn addresses_of_single_hosts_are_on_their_link() {
+fn nodes_with_host_prefixes_use_direct_paths_on_one_link() {
     let lab =
         Lab::up("t-hosts", &["--nodes", "2", "--pods", "1", "--family", "ipv6", "--set", "paths=[direct]"]);
     // DHCPv6 assigns a /128 address, and a router advertisement provides the on-link prefix.
@@ -84,7 +86,7 @@ fn addresses_of_single_hosts_are_on_their_link() {
         );
         sh(&lab, &format!("n{node}"), &change);
     }
-    assert!(lab.full_within(PATIENCE).is_some(), "{}", lab.ask("n1", &["peers"]));
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "{}", lab.ask("n1", &["peers"]));
     assert_eq!(lab.ask("n1", &["peers"])[0]["path"], "direct");
 }
 
@@ -109,7 +111,7 @@ fn a_nodes_address_may_be_on_the_loopback_interface() {
     let text = std::fs::read_to_string(&file).expect("a configuration");
     std::fs::write(&file, text + "interface = \"lo\"\n").expect("to write");
     lab.start_agent("n2");
-    assert!(lab.full_within(PATIENCE).is_some(), "{}", lab.status("n1"));
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "{}", lab.status("n1"));
     assert_eq!(
         (uplink(&lab, "n1"), uplink(&lab, "n2")),
         ("lo 10.99.0.1/32".into(), "lo 10.99.0.2/32".into())
@@ -118,7 +120,10 @@ fn a_nodes_address_may_be_on_the_loopback_interface() {
     let uplink = lab.status("n2")["uplink"].clone();
     assert_eq!(uplink["mtu"], lab.status("n1")["uplink"]["mtu"]);
     lab.wait_until_healthy(&["n1", "n2"]);
-    assert!(uplink["mtu"].as_u64().expect("a number") < 9500, "expected the MTU of the physical link: {uplink}");
+    assert!(
+        uplink["mtu"].as_u64().expect("a number") < 9500,
+        "expected the MTU of the physical link: {uplink}"
+    );
 }
 
 #[test]
@@ -137,10 +142,10 @@ fn a_machine_without_a_network_runs_its_pods() {
     // Deleting a pod also works without an uplink.
     lab.lab(&["pod", "rm", "p2"]).ok();
     let links = || sh(&lab, "n1", "ip -o link").matches(": tt").count();
-    wait_until("the link of a pod that was deleted is gone", PATIENCE, || links() == 1);
+    wait_until("the link of a pod that was deleted is gone", WAIT_TIMEOUT, || links() == 1);
     // Connect the node to an isolated network, which has no default route.
     sh(&lab, "n1", "ip link set eth0 up; ip address add 172.30.0.1/16 dev eth0");
-    wait_until("the uplink is found", PATIENCE, || uplink(&lab, "n1") == "eth0 172.30.0.1/16");
+    wait_until("the uplink is found", WAIT_TIMEOUT, || uplink(&lab, "n1") == "eth0 172.30.0.1/16");
     lab.wait_until_healthy(&["n1"]);
     lab.assert_full(1, &[]);
 }

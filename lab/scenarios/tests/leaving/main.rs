@@ -15,15 +15,15 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tartan_scenarios::{Container, Lab, figures, holds_within, wait_until};
 
-/// The promised time for other nodes to learn of a change. Tests wait for up to `PATIENCE`, because the machine may be busy.
-const AT_ONCE: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The promised time for other nodes to learn of a change. Tests wait for up to `WAIT_TIMEOUT`, because the machine may be busy.
+const PROMISED_DELAY: Duration = Duration::from_secs(1);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits for a condition that is promised within one second, and reports the time taken. Returns true if it became true.
 fn holds_at_once(what: &str, holds: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
-    let is_so = holds_within(PATIENCE, holds);
-    figures::promised(what, start.elapsed(), AT_ONCE);
+    let is_so = holds_within(WAIT_TIMEOUT, holds);
+    figures::promised(what, start.elapsed(), PROMISED_DELAY);
     is_so
 }
 
@@ -50,7 +50,7 @@ fn is_running(pid: i32) -> bool {
 #[test]
 fn a_node_that_leaves_is_forgotten_at_once() {
     let lab = Lab::up("t-leave", &["--nodes", "3", "--pods", "1", "--family", "dual"]);
-    wait_until("n2 knows both blocks of n1", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
+    wait_until("n2 knows both blocks of n1", WAIT_TIMEOUT, || lab.blocks("n2", "n1").len() == 2);
     let given = lab.blocks("n2", "n1");
     let marks: Vec<&str> =
         ["172.30.0.1 ", "172.30.0.1/"].into_iter().chain(given.iter().map(|block| first(block))).collect();
@@ -88,7 +88,7 @@ fn a_node_that_leaves_is_forgotten_at_once() {
 }
 
 #[test]
-fn a_block_that_was_given_back_is_another_nodes() {
+fn a_released_block_can_be_claimed_by_another_node() {
     // A pool of two blocks.
     let pools = "pools=[{cidr: 10.99.0.0/28, blockSize: 29}]";
     let lab = Lab::up("t-leave", &["--nodes", "2", "--pods", "0", "--set", pools]);
@@ -96,7 +96,7 @@ fn a_block_that_was_given_back_is_another_nodes() {
     lab.verb("n1", &["node", "leave"]).ok();
     lab.lab(&["node", "rm", "n1"]).ok();
     lab.lab(&["node", "add", "n3"]).ok();
-    wait_until("n2 knows that n3 has the block", PATIENCE, || lab.blocks("n2", "n3") == given);
+    wait_until("n2 knows that n3 has the block", WAIT_TIMEOUT, || lab.blocks("n2", "n3") == given);
     for (pod, node) in [("p2", "n2"), ("p3", "n3")] {
         lab.lab(&["pod", "add", pod, "--node", node]).ok();
     }
@@ -104,10 +104,10 @@ fn a_block_that_was_given_back_is_another_nodes() {
 }
 
 #[test]
-fn a_dead_node_is_taken_out_by_its_name_once_its_lease_is_over() {
+fn a_dead_node_can_be_removed_by_name_after_its_lease_expires() {
     let lab = Lab::up("t-leave", &["--nodes", "3", "--pods", "0"]);
     let given = lab.blocks("n3", "n3");
-    wait_until("n2 knows the block of n3", PATIENCE, || lab.blocks("n2", "n3") == given);
+    wait_until("n2 knows the block of n3", WAIT_TIMEOUT, || lab.blocks("n2", "n3") == given);
     let mark = [first(&given[0])];
     let id = lab.ask("n3", &["status"])["id"].as_str().unwrap().to_string();
     let unknown = lab.verb("n1", &["node", "leave", "n9"]);
@@ -135,16 +135,18 @@ fn a_dead_node_is_taken_out_by_its_name_once_its_lease_is_over() {
     assert_eq!(lab.verb("n1", &["node", "leave", "n3"]).code, 1);
     // The removed node can join again.
     lab.start_healthy("n3");
-    wait_until("n1 knows the new block of n3", PATIENCE, || lab.blocks("n1", "n3").len() == 1);
+    wait_until("n1 knows the new block of n3", WAIT_TIMEOUT, || lab.blocks("n1", "n3").len() == 1);
 }
 
 #[test]
-fn a_node_whose_store_does_not_answer_stays_as_it_is() {
+fn leaving_changes_nothing_while_the_store_is_unreachable() {
     let lab = Lab::up("t-leave", &["--nodes", "2", "--pods", "1"]);
     let container = Container::make(&lab, "n1", 1);
     let away = lab.file("store", "").with_extension("away");
     std::fs::rename(lab.file("store", ""), &away).unwrap();
-    wait_until("the agent notices the missing store", Duration::from_secs(15), || lab.verb("n1", &["status"]).code == 1);
+    wait_until("the agent notices the missing store", Duration::from_secs(15), || {
+        lab.verb("n1", &["status"]).code == 1
+    });
     let refused = lab.verb("n1", &["node", "leave", "--force"]);
     assert_eq!(refused.code, 3, "{refused:?}");
     assert!(refused.stderr.contains("nothing was changed"), "{refused:?}");

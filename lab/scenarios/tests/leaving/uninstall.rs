@@ -14,7 +14,7 @@ use tartan_kernel::{Rtnl, netns};
 use tartan_netlab::down::remove_folder;
 use tartan_scenarios::{Host, IN_ANOTHER_ROOT, Lab, Seen, holds_within, programs, run_command, run_plugin};
 
-use crate::{PATIENCE, holds_at_once};
+use crate::{WAIT_TIMEOUT, holds_at_once};
 
 /// Shell script that turns two directories into mount points, and then runs a command. The agent has mounted a BPF file system
 /// in one of them. The script keeps only one copy of that mount, as in a container, because a second, hidden copy would make
@@ -35,7 +35,10 @@ impl Pod {
     fn add(host: &Host<'_>, number: usize) -> Pod {
         let pod = Pod(format!("tartan-test-uninstall-{}-{number}", std::process::id()));
         let made = netns::create(&pod.0).expect("a namespace");
-        Rtnl::open_in(made.as_fd()).expect("a netlink socket").set_up(&"lo".parse().expect("a name")).expect("up");
+        Rtnl::open_in(made.as_fd())
+            .expect("a netlink socket")
+            .set_up(&"lo".parse().expect("a name"))
+            .expect("up");
         let conf: Value = json!({"cniVersion": "1.1.0", "name": "tartan", "type": "tartan-cni",
             "socket": host.socket(), "network": "default"});
         let mut plugin = Command::new(programs().join("tartan-cni"));
@@ -66,11 +69,11 @@ fn lab(attachment: &str) -> Lab {
 }
 
 #[track_caller]
-fn assert_as_it_was(before: &Seen, host: &Host<'_>) {
+fn assert_host_restored(before: &Seen, host: &Host<'_>) {
     // A pod's namespace is destroyed some time after its name is removed, because the kernel cleans up the namespaces of all
     // tests one by one.
     let mut difference = String::new();
-    let same = holds_within(PATIENCE, || {
+    let same = holds_within(WAIT_TIMEOUT, || {
         difference = before.difference(&host.seen());
         difference.is_empty()
     });
@@ -82,13 +85,13 @@ fn nodes(lab: &Lab) -> usize {
 }
 
 #[test]
-fn with_the_agent_alive_and_pods_there() {
+fn restores_the_host_with_a_running_agent_and_pods() {
     let lab = lab("bridge");
     let mut host = Host::new(&lab);
     let before = host.seen();
     let nothing = host.uninstall(&["--yes"]);
     assert!(nothing.code == 0 && nothing.stdout.contains("Tartan is removed"), "{nothing:?}");
-    assert_as_it_was(&before, &host);
+    assert_host_restored(&before, &host);
 
     host.install();
     let pods = [Pod::add(&host, 1), Pod::add(&host, 2)];
@@ -115,10 +118,10 @@ fn with_the_agent_alive_and_pods_there() {
     assert!(holds_at_once("n1 has forgotten it", || nodes(&lab) == 1));
     drop(pods);
     assert_eq!(host.ended(), Some(0));
-    assert_as_it_was(&before, &host);
+    assert_host_restored(&before, &host);
     let again = host.uninstall(&["--yes"]);
     assert!(again.code == 0 && again.stdout.contains("Tartan is removed"), "{again:?}");
-    assert_as_it_was(&before, &host);
+    assert_host_restored(&before, &host);
 }
 
 #[test]
@@ -143,11 +146,11 @@ fn the_uplinks_qdisc_stays_if_another_program_added_it_or_uses_it() {
     let before = host.seen();
     install(&mut host);
     host.uninstall(&["--yes"]).ok();
-    assert_as_it_was(&before, &host);
+    assert_host_restored(&before, &host);
 }
 
 #[test]
-fn with_the_agent_dead_and_pods_there() {
+fn restores_the_host_with_a_dead_agent_and_pods() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     // Create another program's socket in the agent's run directory. Also set sysctls that the kernel changes as a side effect
@@ -174,7 +177,10 @@ fn with_the_agent_dead_and_pods_there() {
         all.contains(" 10.244.") && all.contains(" fd00:10:244:")
     }));
     host.kill();
-    assert!(host.path("etc/metrics.sock").exists() && host.socket().exists(), "a killed agent leaves its sockets behind");
+    assert!(
+        host.path("etc/metrics.sock").exists() && host.socket().exists(),
+        "a killed agent leaves its sockets behind"
+    );
     fs::create_dir(host.path("run/.tartand.sock")).unwrap();
     let plan = host.uninstall(&["--dry-run", "-o", "json"]).ok().json();
     assert_eq!(plan["agent"], "stopped");
@@ -183,14 +189,14 @@ fn with_the_agent_dead_and_pods_there() {
     assert_eq!(done["failed"], json!([]), "{done}");
     assert_eq!(done["blocks"].as_array().map(Vec::len), Some(2), "{done}");
     assert!(holds_at_once("n1 has forgotten it", || nodes(&lab) == 1));
-    assert_as_it_was(&before, &host);
+    assert_host_restored(&before, &host);
     drop(pods);
     let again = host.uninstall(&["--yes"]);
     assert!(again.code == 0 && again.stdout.contains("Tartan is removed"), "{again:?}");
 }
 
 #[test]
-fn with_half_of_it_missing() {
+fn removes_a_partly_deleted_installation() {
     let lab = lab("bridge");
     let mut host = Host::new(&lab);
     let before = host.seen();
@@ -241,14 +247,14 @@ fn with_half_of_it_missing() {
     ] {
         lab.on_node("outside", &["sysctl", "-qw", setting]);
     }
-    assert_as_it_was(&before, &host);
+    assert_host_restored(&before, &host);
     drop(pod);
     // The node's entry stays in the store. Another node can remove it after its lease expires.
     assert_eq!(nodes(&lab), 2);
 }
 
 #[test]
-fn with_the_store_gone_and_the_agent_alive() {
+fn works_with_a_missing_store_and_a_running_agent() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     let before = host.seen();
@@ -264,12 +270,12 @@ fn with_the_store_gone_and_the_agent_alive() {
     fs::rename(&away, lab.file("store", "")).unwrap();
     assert_eq!(host.ended(), Some(0));
     drop(pod);
-    assert_as_it_was(&before, &host);
+    assert_host_restored(&before, &host);
 }
 
 /// The etcd store is configured through environment variables, which are not in the configuration file.
 #[test]
-fn with_etcd_gone_and_the_agent_dead() {
+fn works_with_unreachable_etcd_and_a_dead_agent() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     let before = host.seen();
@@ -291,11 +297,11 @@ fn with_etcd_gone_and_the_agent_dead() {
     let mut command = host.uninstalling(&["--yes", "-o", "json"]);
     let done = run_command(command.envs([etcd])).ok().json();
     assert!(done["kept"].to_string().contains(&leave), "{done}");
-    assert_as_it_was(&before, &host);
+    assert_host_restored(&before, &host);
 }
 
 #[test]
-fn what_was_done_is_told_when_the_agent_runs_again() {
+fn reports_progress_if_the_agent_is_restarted() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     host.install();
@@ -317,7 +323,7 @@ fn what_was_done_is_told_when_the_agent_runs_again() {
 }
 
 #[test]
-fn who_interrupts_it_is_told_to_run_it_again() {
+fn advises_a_rerun_when_interrupted() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     host.install();
@@ -328,7 +334,7 @@ fn who_interrupts_it_is_told_to_run_it_again() {
     let mut command = host.uninstalling(&["--yes"]);
     let command = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let uninstall = command.spawn().unwrap();
-    assert!(holds_within(PATIENCE, || !host.socket().exists()), "the agent leaves");
+    assert!(holds_within(WAIT_TIMEOUT, || !host.socket().exists()), "the agent leaves");
     assert_eq!(host.ended(), Some(0));
     kill(Pid::from_raw(uninstall.id() as i32), Signal::SIGINT).unwrap();
     let output = uninstall.wait_with_output().unwrap();
@@ -340,7 +346,7 @@ fn who_interrupts_it_is_told_to_run_it_again() {
 }
 
 #[test]
-fn an_agent_that_does_not_answer_is_in_the_way() {
+fn refuses_while_a_running_agent_is_unreachable() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     host.install();
@@ -357,7 +363,7 @@ fn an_agent_that_does_not_answer_is_in_the_way() {
 
 /// The Debian package runs `tartan uninstall --package` when it is removed.
 #[test]
-fn a_package_takes_only_an_agent_with_its_own_root_folder_along() {
+fn package_removal_skips_an_agent_in_another_root() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     host.install();
@@ -375,7 +381,7 @@ fn a_package_takes_only_an_agent_with_its_own_root_folder_along() {
 
 /// In a container, the agent's directories are mount points. They are emptied but not removed.
 #[test]
-fn where_its_folders_are_mount_points() {
+fn empties_directories_that_are_mount_points() {
     let lab = lab("routed");
     let mut host = Host::new(&lab);
     host.install();

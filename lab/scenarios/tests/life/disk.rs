@@ -9,7 +9,7 @@ use tartan_scenarios::{Container, Lab, Probe, Run, Small};
 use crate::harness::{kernel, reasons, refused, value, wait_healthy};
 
 /// Size of each small disk: enough for both databases and a little more.
-const ROOM: &str = "640k";
+const DISK_SIZE: &str = "640k";
 
 fn lab_on_small_disks(name: &str) -> (Lab, [Small; 2]) {
     let lab =
@@ -17,7 +17,8 @@ fn lab_on_small_disks(name: &str) -> (Lab, [Small; 2]) {
     for node in ["n1", "n2"] {
         lab.end_agent(node, Signal::SIGTERM);
     }
-    let disks = [lab.file("n1", "state"), lab.file("store", "")].map(|folder| Small::over(&folder, ROOM));
+    let disks =
+        [lab.file("n1", "state"), lab.file("store", "")].map(|folder| Small::over(&folder, DISK_SIZE));
     for node in ["n1", "n2"] {
         lab.start_agent(node);
     }
@@ -98,7 +99,7 @@ fn a_full_disk_refuses_pods_keeps_traffic_and_heals_without_a_restart() {
 }
 
 #[test]
-fn what_was_let_go_without_a_record_goes_when_the_runtime_asks_the_next_agent_again() {
+fn an_unsaved_del_completes_when_retried_after_a_restart() {
     let (lab, disks) = lab_on_small_disks("t-fullkill");
     let there = Container::make(&lab, "n1", 0);
     let link = link_of(&lab, &there.add());
@@ -120,7 +121,7 @@ fn what_was_let_go_without_a_record_goes_when_the_runtime_asks_the_next_agent_ag
 }
 
 #[test]
-fn what_is_so_whether_it_can_be_written_down_or_not_is_written_down_later() {
+fn a_change_applied_on_a_full_disk_is_saved_later() {
     let (lab, disks) = lab_on_small_disks("t-fullbridge");
     let full = disks[0].fill();
     let file = disks[1].path().join("alpha.yaml");
@@ -137,7 +138,7 @@ fn what_is_so_whether_it_can_be_written_down_or_not_is_written_down_later() {
 }
 
 #[test]
-fn a_read_only_state_folder_is_refused_and_the_traffic_goes_on() {
+fn a_read_only_state_directory_is_refused_and_traffic_continues() {
     let (lab, disks) = lab_on_small_disks("t-readonly");
     // The kernel refuses to remount a file system read-only while a file is open for writing (fs/super.c, reconfigure_super),
     // so stop the agent first. For a running agent, write errors are covered by the full-disk tests above.

@@ -8,7 +8,7 @@ use tartan_scenarios::{Lab, Run, holds_within, programs, run_command};
 use tartan_store::{Sqlite, Store};
 
 /// Maximum time for an agent to become healthy.
-const PATIENCE: Duration = Duration::from_secs(10);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts an agent that is expected to refuse to run, and returns its exit code and output.
 #[track_caller]
@@ -34,7 +34,7 @@ pub(crate) fn reasons(lab: &Lab, node: &str) -> Vec<String> {
 /// Waits until a node is healthy.
 #[track_caller]
 pub(crate) fn wait_healthy(lab: &Lab, node: &str) {
-    let is_healthy = holds_within(PATIENCE, || reasons(lab, node).is_empty());
+    let is_healthy = holds_within(HEALTHY_TIMEOUT, || reasons(lab, node).is_empty());
     assert!(is_healthy, "{node}: {:?}", reasons(lab, node));
 }
 

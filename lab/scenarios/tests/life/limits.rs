@@ -58,7 +58,7 @@ fn wait_for_descriptors(lab: &Lab, most: usize) {
 }
 
 #[test]
-fn with_256_descriptors_fifty_pods_come_and_go_beside_idle_connections() {
+fn fifty_pods_are_added_and_deleted_with_256_descriptors_and_idle_connections() {
     let lab = lab_with("t-fds", "--nofile=256");
     let (agent, before, open) = (lab.agent("n1"), kernel(&lab, "n1"), descriptors(&lab));
     let limits = fs::read_to_string(format!("/proc/{agent}/limits")).expect("a process");
@@ -92,7 +92,7 @@ fn with_256_descriptors_fifty_pods_come_and_go_beside_idle_connections() {
 }
 
 #[test]
-fn without_descriptors_a_pod_is_to_come_again_later() {
+fn add_returns_try_again_later_without_descriptors() {
     let lab = lab_with("t-nofds", "--nofile=256");
     let (agent, before, open) = (lab.agent("n1"), kernel(&lab, "n1"), descriptors(&lab));
     let limit = |most: usize| {
@@ -129,7 +129,7 @@ fn peak(lab: &Lab) -> u64 {
 }
 
 #[test]
-fn fifty_pods_at_once_beside_all_the_connections_there_may_be_fit_32_mib() {
+fn fifty_concurrent_pods_and_maximum_connections_fit_in_32_mib() {
     let lab = lab_with("t-peak", "--nofile=1024");
     let containers: Vec<Container> = (0..AT_ONCE).map(|n| Container::make(&lab, "n1", n)).collect();
     let idle = idle(&lab, 200);
@@ -142,7 +142,7 @@ fn fifty_pods_at_once_beside_all_the_connections_there_may_be_fit_32_mib() {
 }
 
 #[test]
-fn an_agent_that_dies_for_want_of_memory_has_promised_nothing_that_the_next_one_does_not_keep() {
+fn successful_adds_survive_an_agent_that_runs_out_of_memory() {
     // The limit is too low for the thread stacks of all the connections below. First threads fail to start, then allocations
     // fail.
     let lab = lab_with("t-memory", &format!("--as={}", 100 << 20));

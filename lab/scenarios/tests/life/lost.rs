@@ -11,7 +11,7 @@ use tartan_scenarios::{Container, Lab, Probe, wait_until};
 use crate::harness::{kernel, reasons, refused, wait_healthy};
 
 /// Maximum time to wait for a change to become visible.
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn lab(name: &str, pods: &str) -> Lab {
     Lab::up(name, &["--nodes", "2", "--pods", pods, "--family", "dual", "--set", "attachment=routed"])
@@ -29,7 +29,7 @@ fn holders(lab: &Lab, pods: &[&str], address: IpAddr) -> usize {
 }
 
 #[test]
-fn a_state_folder_that_is_lost_while_the_agent_runs_costs_no_traffic_and_gives_nothing_twice() {
+fn deleting_the_state_directory_loses_no_traffic_and_duplicates_no_address() {
     let lab = lab("t-lost", "1");
     let there = Container::make(&lab, "n1", 0);
     there.add();
@@ -64,7 +64,9 @@ fn a_state_folder_that_is_lost_while_the_agent_runs_costs_no_traffic_and_gives_n
     }
     wait_healthy(&lab, "n1");
     assert_eq!(lab.ask("n1", &["status"])["networks"][0]["blocks"], blocks);
-    wait_until("n2 knows two nodes", PATIENCE, || lab.ask("n2", &["nodes"]).as_array().unwrap().len() == 2);
+    wait_until("n2 knows two nodes", WAIT_TIMEOUT, || {
+        lab.ask("n2", &["nodes"]).as_array().unwrap().len() == 2
+    });
     // DEL succeeds for the old pods, although the agent has already removed them.
     lab.lab(&["pod", "rm", "p1"]).ok();
     there.del();
@@ -74,7 +76,7 @@ fn a_state_folder_that_is_lost_while_the_agent_runs_costs_no_traffic_and_gives_n
 }
 
 #[test]
-fn with_state_and_store_gone_the_cluster_begins_anew_and_nothing_of_before_is_left() {
+fn cluster_starts_clean_after_state_and_store_are_deleted() {
     let lab = lab("t-lostall", "1");
     let network = lab.verb("n1", &["get", "clusternetwork", "default", "-o", "json"]).ok().json()[0].clone();
     for place in ["n1/state", "n2/state", "store"] {
@@ -89,10 +91,10 @@ fn with_state_and_store_gone_the_cluster_begins_anew_and_nothing_of_before_is_le
     for node in ["n1", "n2"] {
         lab.end_agent(node, Signal::SIGTERM);
         lab.start_agent(node);
-        wait_until("the node reports that there is no network", PATIENCE, || {
+        wait_until("the node reports that there is no network", WAIT_TIMEOUT, || {
             reasons(&lab, node).join("; ").contains("there is no network")
         });
-        wait_until("Tartan's links are removed", PATIENCE, || {
+        wait_until("Tartan's links are removed", WAIT_TIMEOUT, || {
             let links = lab.on_node(node, &["ip", "-o", "link"]);
             !links.contains(": tartan") && !links.contains(": tt")
         });
@@ -108,7 +110,7 @@ fn with_state_and_store_gone_the_cluster_begins_anew_and_nothing_of_before_is_le
 }
 
 #[test]
-fn a_name_whose_node_lost_its_id_is_free_when_its_lease_is_over() {
+fn node_that_lost_its_id_regains_its_name_after_the_lease_expires() {
     let lab = lab("t-lostname", "0");
     lab.end_agent("n1", Signal::SIGKILL);
     fs::remove_dir_all(lab.file("n1", "state")).unwrap();
@@ -121,11 +123,13 @@ fn a_name_whose_node_lost_its_id_is_free_when_its_lease_is_over() {
     drop(store);
     lab.start_agent("n1");
     wait_healthy(&lab, "n1");
-    wait_until("n2 knows two nodes", PATIENCE, || lab.ask("n2", &["nodes"]).as_array().unwrap().len() == 2);
+    wait_until("n2 knows two nodes", WAIT_TIMEOUT, || {
+        lab.ask("n2", &["nodes"]).as_array().unwrap().len() == 2
+    });
 }
 
 #[test]
-fn a_spoilt_file_is_refused_by_name_and_the_traffic_goes_on() {
+fn corrupt_file_is_named_in_the_error_and_traffic_continues() {
     let lab = lab("t-spoilt", "1");
     lab.end_agent("n1", Signal::SIGTERM);
     lab.end_agent("n2", Signal::SIGTERM);
@@ -160,7 +164,7 @@ fn a_spoilt_file_is_refused_by_name_and_the_traffic_goes_on() {
 }
 
 #[test]
-fn records_that_are_lost_while_the_id_is_kept_cut_off_what_they_do_not_know() {
+fn losing_only_the_records_disconnects_unknown_pods() {
     let lab = lab("t-norecords", "1");
     let old = lab.addresses("default/p1");
     let before = id(&lab);
@@ -172,7 +176,7 @@ fn records_that_are_lost_while_the_id_is_kept_cut_off_what_they_do_not_know() {
     let container = Container::make(&lab, "n1", 1);
     let result = std::thread::scope(|scope| {
         let adding = scope.spawn(|| {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + WAIT_TIMEOUT;
             loop {
                 let (run, _) = container.call("ADD");
                 if run.code == 0 {

@@ -84,7 +84,7 @@ fn trace(lab: &Lab, pid: i32, file: &Path) -> Child {
 }
 
 #[test]
-fn what_was_not_heard_is_read_once_and_repaired() {
+fn lost_notifications_cause_one_reread_and_a_repair() {
     let lab = Lab::up("t-deaf", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
     let folder = tempfile::tempdir().expect("a folder");
     let before = kernel(&lab, "n1");

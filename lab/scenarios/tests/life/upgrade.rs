@@ -35,7 +35,7 @@ fn clear(folder: &Path) {
 }
 
 /// Returns a lab whose agents are stopped and have the recorded state. The pods' links exist, as they do after an upgrade.
-fn lab_of_before() -> Lab {
+fn lab_with_old_state() -> Lab {
     let lab =
         Lab::up("t-old", &["--nodes", "2", "--pods", "0", "--family", "dual", "--set", "attachment=routed"]);
     for node in ["n1", "n2"] {
@@ -96,7 +96,7 @@ fn assert_taken_over(lab: &Lab) {
 
 #[test]
 fn an_agent_takes_over_what_release_0_1_0_left() {
-    let lab = lab_of_before();
+    let lab = lab_with_old_state();
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     lab.lab(&["fault", "add", "kill", "n2"]).ok();
     lab.lab(&["fault", "clear"]).ok();
@@ -114,8 +114,8 @@ fn an_agent_takes_over_what_release_0_1_0_left() {
 }
 
 #[test]
-fn what_a_later_release_wrote_is_let_be() {
-    let lab = lab_of_before();
+fn data_from_a_newer_release_is_preserved() {
+    let lab = lab_with_old_state();
     let shared = lab.file("store", "tartan.db");
     let change = |file: &Path, sql: &str| make_database(file, sql);
     // Add unknown fields to existing records, and add records of an unknown kind.
@@ -149,7 +149,7 @@ fn what_a_later_release_wrote_is_let_be() {
 }
 
 #[test]
-fn a_newer_schema_and_a_record_that_is_not_understood_are_refused_and_the_traffic_goes_on() {
+fn newer_schema_and_unparsable_record_are_refused_and_traffic_continues() {
     let lab = Lab::up("t-newer", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
     let records = records(&lab);
     lab.end_agent("n1", Signal::SIGTERM);
@@ -180,7 +180,7 @@ fn a_newer_schema_and_a_record_that_is_not_understood_are_refused_and_the_traffi
 }
 
 #[test]
-fn a_network_that_is_not_understood_costs_no_running_pod_anything() {
+fn unparsable_network_does_not_affect_running_pods() {
     let lab = Lab::up("t-unread", &["--nodes", "2", "--pods", "1", "--set", "attachment=routed"]);
     let shared = lab.file("store", "tartan.db");
     let key = "network/default";
@@ -194,7 +194,8 @@ fn a_network_that_is_not_understood_costs_no_running_pod_anything() {
         let reasons = reasons(&lab, node);
         reasons.iter().any(|reason| reason.contains("network/default") && reason.contains("teleport"))
     };
-    let wait_until_told = || wait_until("n1 reports the invalid network", Duration::from_secs(5), || says_so("n1"));
+    let wait_until_told =
+        || wait_until("n1 reports the invalid network", Duration::from_secs(5), || says_so("n1"));
     wait_until_told();
     let before = kernel(&lab, "n1");
     // An agent that starts while the network cannot be parsed knows nothing about that network, so it must not remove anything.

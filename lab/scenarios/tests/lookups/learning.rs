@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use tartan_model::Family;
-use tartan_scenarios::lookups::{GLANCE, MANY, PATIENCE, Stub, repeated_syns, serve_names, server_address};
+use tartan_scenarios::lookups::{
+    ALLOWED_TIMEOUT, DENIED_TIMEOUT, MANY, Stub, repeated_syns, serve_names, server_address,
+};
 use tartan_scenarios::policies::{add_pods, apply};
 use tartan_scenarios::{Lab, inside, wait_until};
 
@@ -18,7 +20,8 @@ use crate::testbed::*;
 fn assert_no_syn_is_denied(lab: &Lab, resolver: IpAddr, rounds: std::ops::Range<u32>) {
     assert!(is_denied(&lab.netns("default_client"), rounds.start, PORT));
     in_client(lab, || {
-        let (mut stubs, before) = ([Stub::udp(resolver, PATIENCE), Stub::tcp(resolver)], repeated_syns());
+        let (mut stubs, before) =
+            ([Stub::udp(resolver, ALLOWED_TIMEOUT), Stub::tcp(resolver)], repeated_syns());
         for round in rounds {
             let (family, stub) = (Family::ALL[round as usize % 2], &mut stubs[usize::from(round % 5 == 4)]);
             let addresses = stub.resolve(&format!("h{round}.allowed.test"), family).unwrap();
@@ -85,7 +88,7 @@ fn ten_thousand_first_packets_pass() {
 }
 
 #[test]
-fn aliases_large_answers_and_a_cache_on_the_node_teach() {
+fn addresses_are_learned_from_aliases_large_answers_and_a_node_cache() {
     let lab = open("--preset calico");
     apply(&lab, &policy(&["*.allowed.test", "H2.cdn.test."]));
     let client = lab.netns("default_client");
@@ -96,7 +99,7 @@ fn aliases_large_answers_and_a_cache_on_the_node_teach() {
     }
     assert!(is_denied(&client, 1, OTHER_PORT));
     in_client(&lab, || {
-        for (first, mut stub) in [(1000, Stub::udp(RESOLVER, PATIENCE)), (2000, Stub::tcp(RESOLVER))] {
+        for (first, mut stub) in [(1000, Stub::udp(RESOLVER, ALLOWED_TIMEOUT)), (2000, Stub::tcp(RESOLVER))] {
             for family in Family::ALL {
                 let addresses = stub.resolve(&format!("many{first}.allowed.test"), family).unwrap();
                 assert_eq!(addresses.len(), MANY as usize);
@@ -165,7 +168,7 @@ fn connections_outlive_their_address_but_not_their_rule() {
     let client = lab.netns("default_client");
     look_up(&client, RESOLVER, "brief1.allowed.test", 1);
     let stream = assert_allowed(&client, 1);
-    wait_until("the address has expired", PATIENCE, || is_denied(&client, 1, PORT));
+    wait_until("the address has expired", ALLOWED_TIMEOUT, || is_denied(&client, 1, PORT));
     let explained = lab.verb(
         "n1",
         &["explain", "client", &format!("{}:{PORT}", server_address(Family::Ipv4, 1)), "-o", "json"],
@@ -173,15 +176,15 @@ fn connections_outlive_their_address_but_not_their_rule() {
     assert_eq!(explained.json()["lookup"], "expired");
     // Applying another policy makes the kernel check every connection again.
     apply(&lab, &tartan_scenarios::policies::only_from("client", &["other"]));
-    assert!(echoes(&stream, PATIENCE));
+    assert!(echoes(&stream, ALLOWED_TIMEOUT));
     lab.end_agent("n1", nix::sys::signal::Signal::SIGKILL);
     lab.start_healthy("n1");
     apply(&lab, &tartan_scenarios::policies::only_from("client", &[]));
-    assert!(echoes(&stream, PATIENCE) && is_denied(&client, 1, PORT));
+    assert!(echoes(&stream, ALLOWED_TIMEOUT) && is_denied(&client, 1, PORT));
     look_up(&client, RESOLVER, "h1.allowed.test", 1);
     assert_allowed(&client, 1);
     apply(&lab, &policy(&["*.other.test"]));
-    assert!(!echoes(&stream, GLANCE) && is_denied(&client, 1, PORT));
+    assert!(!echoes(&stream, DENIED_TIMEOUT) && is_denied(&client, 1, PORT));
 }
 
 #[test]
@@ -191,7 +194,7 @@ fn a_restart_keeps_the_configured_grace() {
     look_up(&client, RESOLVER, "brief1.allowed.test", 1);
     lab.end_agent("n1", nix::sys::signal::Signal::SIGTERM);
     lab.start_healthy("n1");
-    wait_until("the address has expired", PATIENCE, || is_denied(&client, 1, PORT));
+    wait_until("the address has expired", ALLOWED_TIMEOUT, || is_denied(&client, 1, PORT));
 }
 
 #[test]
@@ -201,7 +204,7 @@ fn a_pod_with_too_many_addresses_loses_only_its_own_oldest() {
     let [client, other] = ["default_client", "default_other"].map(|pod| lab.netns(pod));
     look_up(&other, RESOLVER, "h1.allowed.test", 1);
     in_client(&lab, || {
-        let mut stub = Stub::udp(RESOLVER, PATIENCE);
+        let mut stub = Stub::udp(RESOLVER, ALLOWED_TIMEOUT);
         for first in (0..11_000).step_by(MANY as usize) {
             stub.resolve(&format!("many{first}.allowed.test"), Family::Ipv4).unwrap();
         }
@@ -238,7 +241,7 @@ fn a_flood_of_lookups_does_not_starve_another_pod() {
             });
         });
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            wait_until("the flood is limited", PATIENCE, || {
+            wait_until("the flood is limited", ALLOWED_TIMEOUT, || {
                 metric(&lab, "tartan_lookup_missed_total{reason=\"rate\"}") > 0.0
             });
             assert_no_syn_is_denied(&lab, RESOLVER, 0..200);
@@ -262,7 +265,7 @@ fn the_delay_of_a_lookup_is_measured() {
     add_pods(&plain, &["client@n1"]);
     add_pods(&lab, &["free@n1"]);
     let pods = [plain.netns("default_client"), lab.netns("default_free"), lab.netns("default_client")];
-    let mut clients = pods.map(|pod| (inside(&pod, || Stub::udp(RESOLVER, PATIENCE)), Vec::new()));
+    let mut clients = pods.map(|pod| (inside(&pod, || Stub::udp(RESOLVER, ALLOWED_TIMEOUT)), Vec::new()));
     for round in 0..5000 {
         for (stub, times) in &mut clients {
             std::thread::sleep(Duration::from_micros(200));

@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 use tartan_dataplane::lookups::QUEUE;
 use tartan_kernel::PacketQueue;
 use tartan_model::Family;
-use tartan_scenarios::lookups::{GLANCE, PATIENCE, Stub, repeated_syns, server_address};
+use tartan_scenarios::lookups::{ALLOWED_TIMEOUT, DENIED_TIMEOUT, Stub, repeated_syns, server_address};
 use tartan_scenarios::policies::apply;
 use tartan_scenarios::{inside, wait_until};
 
@@ -41,13 +41,17 @@ fn a_frozen_agent_blocks_lookups_for_two_seconds() {
     let agent = Pid::from_raw(lab.agent("n1"));
     kill(agent, Signal::SIGSTOP).unwrap();
     let start = Instant::now();
-    let resolves =
-        || in_client(&lab, || Stub::udp(RESOLVER, GLANCE).resolve("h1.allowed.test", Family::Ipv4).is_ok());
+    let resolves = || {
+        in_client(&lab, || {
+            Stub::udp(RESOLVER, DENIED_TIMEOUT).resolve("h1.allowed.test", Family::Ipv4).is_ok()
+        })
+    };
     // The second query below is sent after the two-second limit, so a slow machine cannot make the test fail.
     std::thread::sleep(Duration::from_millis(100));
     let is_held = !resolves() || start.elapsed() > Duration::from_secs(1);
     std::thread::sleep(Duration::from_millis(2100).saturating_sub(start.elapsed()));
-    let late = in_client(&lab, || Stub::udp(RESOLVER, PATIENCE).resolve("h2.allowed.test", Family::Ipv4));
+    let late =
+        in_client(&lab, || Stub::udp(RESOLVER, ALLOWED_TIMEOUT).resolve("h2.allowed.test", Family::Ipv4));
     kill(agent, Signal::SIGCONT).unwrap();
     assert!(is_held && late.is_ok());
 }
@@ -66,7 +70,9 @@ fn without_the_queue_rules_deny_and_status_says_why() {
         "deny"
     );
     drop(taken);
-    wait_until("the agent has the queue", PATIENCE * 2, || condition(&lab, "DnsAnswersNotHeld").is_none());
+    wait_until("the agent has the queue", ALLOWED_TIMEOUT * 2, || {
+        condition(&lab, "DnsAnswersNotHeld").is_none()
+    });
     assert_allowed(&client, 1);
 }
 
@@ -76,7 +82,7 @@ fn a_flushed_ruleset_is_repaired() {
     let client = lab.netns("default_client");
     look_up(&client, RESOLVER, "h1.allowed.test", 1);
     lab.on_node("n1", &["nft", "flush", "ruleset"]);
-    wait_until("the policy is back", PATIENCE, || {
+    wait_until("the policy is back", ALLOWED_TIMEOUT, || {
         lab.on_node("n1", &["nft", "list", "tables"]).contains("tartan-policy")
     });
     lab.wait_until_healthy(&["n1"]);
@@ -99,7 +105,7 @@ fn kills_break_nothing(kills: u32) {
             let resolve =
                 || Stub::udp(RESOLVER, Duration::from_secs(1)).resolve(&name(rounds() % 20), Family::Ipv4);
             let addresses = resolve().inspect_err(|_| retries += 1).or_else(|_| resolve()).unwrap();
-            assert!(echoes(&connect(addresses[0]), PATIENCE));
+            assert!(echoes(&connect(addresses[0]), ALLOWED_TIMEOUT));
             finished.fetch_add(1, Ordering::Relaxed);
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -115,7 +121,7 @@ fn kills_break_nothing(kills: u32) {
                 // Each kill can lose one answer. An agent starts in about a second, so the next kill could hit the same
                 // lookup's retry.
                 let before = rounds();
-                wait_until("the pending lookup has ended", PATIENCE * 2, || rounds() > before);
+                wait_until("the pending lookup has ended", ALLOWED_TIMEOUT * 2, || rounds() > before);
             }
         });
         let killed = killer.join();

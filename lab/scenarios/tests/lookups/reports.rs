@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use tartan_model::Family;
-use tartan_scenarios::lookups::{PATIENCE, server_address};
+use tartan_scenarios::lookups::{ALLOWED_TIMEOUT, server_address};
 use tartan_scenarios::policies::apply;
 use tartan_scenarios::{Lab, wait_until};
 
@@ -53,7 +53,7 @@ fn observed_names_become_rules() {
             |line: &str| line.parse::<Value>().unwrap()["destination"]["name"].as_str().map(str::to_owned);
         lines.lines().filter_map(name).collect::<std::collections::BTreeSet<_>>()
     };
-    wait_until("the flow log has both names", PATIENCE, || {
+    wait_until("the flow log has both names", ALLOWED_TIMEOUT, || {
         names().iter().eq(["alias1.shop.test", "h2.bank.test"])
     });
     let file = lab.file("n1", "policy.yaml");
@@ -73,9 +73,9 @@ fn observed_names_become_rules() {
     assert!(suggested.contains("- alias1.shop.test") && !suggested.contains("198.18."), "{suggested}");
     plan(&suggested).ok();
     apply(&lab, &suggested);
-    assert!(streams.iter().all(|stream| echoes(stream, PATIENCE)));
+    assert!(streams.iter().all(|stream| echoes(stream, ALLOWED_TIMEOUT)));
     look_up(&client, RESOLVER, "h3.bank.test", 3);
     assert!(is_denied(&client, 3, PORT));
     assert_allowed(&client, 2);
-    wait_until("the denial has a name", PATIENCE, || names().contains("h3.bank.test"));
+    wait_until("the denial has a name", ALLOWED_TIMEOUT, || names().contains("h3.bank.test"));
 }

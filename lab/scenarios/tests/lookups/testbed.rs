@@ -6,7 +6,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use tartan_model::Family;
-use tartan_scenarios::lookups::{GLANCE, PATIENCE, Stub, serve_echo, serve_names, server_address};
+use tartan_scenarios::lookups::{
+    ALLOWED_TIMEOUT, DENIED_TIMEOUT, Stub, serve_echo, serve_names, server_address,
+};
 use tartan_scenarios::policies::{add_pods, apply};
 use tartan_scenarios::{Lab, inside, metrics};
 
@@ -62,14 +64,15 @@ pub(crate) fn in_client<T: Send>(lab: &Lab, run: impl FnOnce() -> T + Send) -> T
 /// Looks up the IPv4 address of `name`, and asserts that the answer is the address of test server `number`.
 #[track_caller]
 pub(crate) fn look_up(netns: &Path, resolver: IpAddr, name: &str, number: u32) {
-    let addresses = inside(netns, || Stub::udp(resolver, PATIENCE).resolve(name, Family::Ipv4)).unwrap();
+    let addresses =
+        inside(netns, || Stub::udp(resolver, ALLOWED_TIMEOUT).resolve(name, Family::Ipv4)).unwrap();
     assert_eq!(addresses, [server_address(Family::Ipv4, number)], "{name}");
 }
 
 /// Opens a connection that must be allowed, from the current thread's namespace.
 #[track_caller]
 pub(crate) fn connect(server: IpAddr) -> TcpStream {
-    let stream = TcpStream::connect_timeout(&(server, PORT).into(), PATIENCE);
+    let stream = TcpStream::connect_timeout(&(server, PORT).into(), ALLOWED_TIMEOUT);
     stream.unwrap_or_else(|error| panic!("{server}: {error}"))
 }
 
@@ -80,7 +83,7 @@ pub(crate) fn assert_allowed(netns: &Path, number: u32) -> TcpStream {
 
 pub(crate) fn is_denied(netns: &Path, number: u32, port: u16) -> bool {
     let server = (server_address(Family::Ipv4, number), port).into();
-    inside(netns, || TcpStream::connect_timeout(&server, GLANCE)).is_err()
+    inside(netns, || TcpStream::connect_timeout(&server, DENIED_TIMEOUT)).is_err()
 }
 
 /// Returns true if the server echoes a byte in time.

@@ -3,13 +3,13 @@
 use std::net::UdpSocket;
 
 use tartan_model::Family;
-use tartan_scenarios::lookups::{PATIENCE, Stub, answer, query};
+use tartan_scenarios::lookups::{ALLOWED_TIMEOUT, Stub, answer, query};
 use tartan_scenarios::{Container, Lab, inside};
 
 use crate::testbed::*;
 
 /// Asserts that `client` still cannot reach server 1 after `look_up_badly` has run, and that a valid lookup then allows it.
-fn teaches_nothing(look_up_badly: impl Fn(&Lab)) {
+fn assert_nothing_is_learned(look_up_badly: impl Fn(&Lab)) {
     for preset in ["canal", "weave"] {
         let lab = up(&format!("--preset {preset}"));
         let client = lab.netns("default_client");
@@ -21,8 +21,8 @@ fn teaches_nothing(look_up_badly: impl Fn(&Lab)) {
 }
 
 #[test]
-fn another_name_teaches_nothing() {
-    teaches_nothing(|lab| {
+fn nothing_is_learned_from_another_name() {
+    assert_nothing_is_learned(|lab| {
         for name in ["h1.other.test", "h1.allowed.test.other.test", "h1.notallowed.test", "alias1.other.test"]
         {
             look_up(&lab.netns("default_client"), RESOLVER, name, 1);
@@ -31,8 +31,8 @@ fn another_name_teaches_nothing() {
 }
 
 #[test]
-fn a_record_outside_the_chain_teaches_nothing() {
-    teaches_nothing(|lab| {
+fn nothing_is_learned_from_a_record_outside_the_cname_chain() {
+    assert_nothing_is_learned(|lab| {
         for name in ["stray1.allowed.test", "stray1.other.test"] {
             look_up(&lab.netns("default_client"), RESOLVER, name, 1);
         }
@@ -40,13 +40,15 @@ fn a_record_outside_the_chain_teaches_nothing() {
 }
 
 #[test]
-fn a_wrong_id_teaches_nothing() {
-    teaches_nothing(|lab| look_up(&lab.netns("default_client"), RESOLVER, "wrongid1.allowed.test", 1));
+fn nothing_is_learned_from_a_wrong_query_id() {
+    assert_nothing_is_learned(|lab| {
+        look_up(&lab.netns("default_client"), RESOLVER, "wrongid1.allowed.test", 1)
+    });
 }
 
 #[test]
-fn an_untrusted_resolver_teaches_nothing() {
-    teaches_nothing(|lab| {
+fn nothing_is_learned_from_an_untrusted_resolver() {
+    assert_nothing_is_learned(|lab| {
         look_up(&lab.netns("default_client"), UNTRUSTED, "h1.allowed.test", 1);
         in_client(lab, || Stub::tcp(UNTRUSTED).resolve("h1.allowed.test", Family::Ipv4)).unwrap();
         assert!(condition(lab, "DnsResolverNotTrusted").unwrap().contains(&UNTRUSTED.to_string()));
@@ -54,10 +56,10 @@ fn an_untrusted_resolver_teaches_nothing() {
 }
 
 #[test]
-fn an_answer_from_another_pod_teaches_nothing() {
-    teaches_nothing(|lab| {
+fn nothing_is_learned_from_an_answer_sent_by_another_pod() {
+    assert_nothing_is_learned(|lab| {
         let socket = in_client(lab, || UdpSocket::bind((lab.addresses("default/client")[0], 0))).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(ALLOWED_TIMEOUT)).unwrap();
         socket.send_to(&query("silent1.allowed.test", Family::Ipv4, 7), (RESOLVER, 53)).unwrap();
         let forged = answer(&query("h1.allowed.test", Family::Ipv4, 7)).unwrap();
         lab.in_pod("other", &["ip", "address", "add", &RESOLVER.to_string(), "dev", "lo"]);
@@ -73,8 +75,8 @@ fn an_answer_from_another_pod_teaches_nothing() {
 }
 
 #[test]
-fn an_answer_to_another_pod_teaches_nothing() {
-    teaches_nothing(|lab| {
+fn nothing_is_learned_from_an_answer_to_another_pod() {
+    assert_nothing_is_learned(|lab| {
         look_up(&lab.netns("default_other"), RESOLVER, "h1.allowed.test", 1);
         assert_allowed(&lab.netns("default_other"), 1);
     });

@@ -8,17 +8,17 @@ use tartan_scenarios::{Outcome, Probe, Wire, figures, wait_until};
 
 use crate::mesh;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for which a pod may be unreachable after its move has completed.
-const FOLLOWED: Duration = Duration::from_secs(1);
+const MAX_GAP_AFTER_MOVE: Duration = Duration::from_secs(1);
 /// Interval between probe packets.
-const BEAT: Duration = Duration::from_millis(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 #[test]
-fn a_pod_is_followed_in_time_and_its_streams_go_on() {
+fn moved_pod_is_reachable_in_time_and_keeps_its_connections() {
     for more in [&[][..], &["--set", "encryption=required"][..]] {
         let lab = mesh(3, &[&["--pods", "1", "--family", "dual"], more].concat());
-        assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
+        assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
         let wire = Wire::listen(&lab, 3);
         let [client, server] = ["p1", "p2"].map(|pod| lab.netns(&format!("default_{pod}")));
         let addresses = lab.addresses("default/p2");
@@ -33,7 +33,7 @@ fn a_pod_is_followed_in_time_and_its_streams_go_on() {
             .collect();
         let probe = |from: &str| {
             let netns = lab.netns(&format!("default_{from}"));
-            addresses.iter().map(|address| Probe::start(&netns, *address, BEAT)).collect::<Vec<_>>()
+            addresses.iter().map(|address| Probe::start(&netns, *address, PROBE_INTERVAL)).collect::<Vec<_>>()
         };
         let probes: Vec<Probe> = ["p1", "p3"].into_iter().flat_map(probe).collect();
         let mut moved = Vec::new();
@@ -43,16 +43,20 @@ fn a_pod_is_followed_in_time_and_its_streams_go_on() {
             lab.lab(&["pod", "move", "p2", "--node", node]).ok();
             moved.push((node, Instant::now()));
             assert_eq!((&lab.addresses("default/p2"), &mac()), (&addresses, &first_mac));
-            wait_until("the connections resume", PATIENCE, || streams.iter().all(Stream::lives));
+            wait_until("the connections resume", WAIT_TIMEOUT, || streams.iter().all(Stream::lives));
             let stood = format!("{:.1} s", start.elapsed().as_secs_f64());
             figures::row(&format!("a pod moves to {node}: its connections stand {more:?}"), &stood, "-");
             // The connections cover only the client's node. The other node may learn of the move later.
-            assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
+            assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
         }
         let outcomes: Vec<Outcome> = probes.into_iter().map(Probe::finish).collect();
         for (node, moment) in moved {
-            let gap = outcomes.iter().map(|outcome| outcome.gap_after(moment, BEAT)).max().unwrap();
-            figures::promised(&format!("a pod moves to {node}: all others follow {more:?}"), gap, FOLLOWED);
+            let gap = outcomes.iter().map(|outcome| outcome.gap_after(moment, PROBE_INTERVAL)).max().unwrap();
+            figures::promised(
+                &format!("a pod moves to {node}: all others follow {more:?}"),
+                gap,
+                MAX_GAP_AFTER_MOVE,
+            );
         }
         let heard = wire.end();
         assert!(heard.frames > 0 && (more.is_empty() || heard.secrets == 0), "{heard:?}");

@@ -18,7 +18,7 @@ const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
 
 #[test]
 fn port_preserving_routers() {
-    let lab = homes(&[], &[]);
+    let lab = mesh_behind_nat(&[], &[]);
     // Each router accepts datagrams from the other router once its own node has sent some there.
     wait_until("one node of each home finds a direct path", TIMEOUT, || {
         ["n2", "n3"].iter().any(|node| peer(&lab, "n4", node)["path"] == "sleeve")
@@ -28,7 +28,7 @@ fn port_preserving_routers() {
 
 #[test]
 fn random_port_routers() {
-    let lab = homes(&[], &["--random-ports"]);
+    let lab = mesh_behind_nat(&[], &["--random-ports"]);
     wait_until("the public node relays", TIMEOUT, || {
         ["n2", "n3"]
             .iter()
@@ -77,7 +77,7 @@ fn random_port_routers() {
 
 #[test]
 fn routers_that_translate_ipv6() {
-    let lab = homes(&["--underlay", "ipv6"], &["--random-ports"]);
+    let lab = mesh_behind_nat(&["--underlay", "ipv6"], &["--random-ports"]);
     // A restart makes the public node lose its keys, and it cannot initiate connections to the nodes behind NAT.
     for verb in ["add", "rm"] {
         lab.lab(&["fault", verb, "kill", "n1"]).ok();
@@ -144,7 +144,7 @@ fn two_nodes_behind_one_router_with_forwarded_ports() {
 }
 
 /// Builds a mesh of the public node `n1`, `n2` and `n3` behind the router `home`, and `n4` behind the router `office`.
-fn homes(lab_options: &[&str], router_options: &[&str]) -> Lab {
+fn mesh_behind_nat(lab_options: &[&str], router_options: &[&str]) -> Lab {
     let lab = mesh(1, &[&["--pods", "1"], lab_options].concat());
     for (node, router) in [("n2", "home"), ("n3", "home"), ("n4", "office")] {
         let start = Instant::now();

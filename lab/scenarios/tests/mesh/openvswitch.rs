@@ -14,10 +14,10 @@ use crate::mesh;
 
 /// Time limit for each virtual machine.
 const LIMIT: Duration = Duration::from_secs(1200);
-const PATIENCE: Duration = Duration::from_secs(60);
-const BEAT: Duration = Duration::from_millis(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// How long both agents stay down.
-const DEAD: Duration = Duration::from_secs(5);
+const DOWNTIME: Duration = Duration::from_secs(5);
 const PORT: u16 = 9000;
 
 #[test]
@@ -36,7 +36,7 @@ fn inside_a_virtual_machine() {
     let step = |what: &str| println!("{:>6.1} s: {what}", begin.elapsed().as_secs_f64());
     let driver = ["--set", "vxlan.driver=openvswitch", "--set", "encryption=off", "--set", "paths=[vxlan]"];
     let lab = mesh(2, &[&["--pods", "1", "--family", "dual"], &driver[..]].concat());
-    assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
     let links = lab.on_node("n1", &["ip", "-o", "link"]);
     assert!(links.contains("tartan-dp") && !links.contains("tartan-sl"), "{links}");
     step("the datapath carries packets");
@@ -44,15 +44,20 @@ fn inside_a_virtual_machine() {
     policies::add_pods(&lab, &["server@n2", "friend@n1", "foe@n1"]);
     policies::apply(&lab, &policies::only_from("server", &["friend"]));
     let [server, friend, foe] = ["server", "friend", "foe"].map(|pod| Place::pod(&lab, pod));
-    wait_until("the policy is enforced", PATIENCE, || friend.reaches(&server, PORT) && !foe.reaches(&server, PORT));
+    wait_until("the policy is enforced", WAIT_TIMEOUT, || {
+        friend.reaches(&server, PORT) && !foe.reaches(&server, PORT)
+    });
     step("the policy is enforced");
 
-    let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT);
+    let streams = Probes::between_all(&lab, &["p1", "p2"], PROBE_INTERVAL);
     for node in ["n1", "n2"] {
         lab.end_agent(node, Signal::SIGKILL);
     }
-    thread::sleep(DEAD);
-    assert!(friend.reaches(&server, PORT) && !foe.reaches(&server, PORT), "the policy must be enforced without an agent");
+    thread::sleep(DOWNTIME);
+    assert!(
+        friend.reaches(&server, PORT) && !foe.reaches(&server, PORT),
+        "the policy must be enforced without an agent"
+    );
     for node in ["n1", "n2"] {
         lab.start_healthy(node);
     }
@@ -63,7 +68,7 @@ fn inside_a_virtual_machine() {
     lab.verb("n1", &["delete", "networkpolicy", "to-server"]).ok();
     // The agent restores a link that another process deletes.
     lab.on_node("n1", &["ip", "link", "delete", "tartan.1"]);
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
 
     // Switch the network to the kernel's VXLAN driver while the agent of n2 is down.
     lab.end_agent("n2", Signal::SIGKILL);
@@ -74,10 +79,10 @@ fn inside_a_virtual_machine() {
     lab.verb("n1", &["apply", "-f", file.to_str().unwrap()]).ok();
     lab.start_healthy("n2");
     // n2 uses the network configuration from its disk until gossip delivers the new one.
-    wait_until("the datapath is removed", PATIENCE, || {
+    wait_until("the datapath is removed", WAIT_TIMEOUT, || {
         !lab.on_node("n2", &["ip", "-o", "link"]).contains("tartan-dp")
     });
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     step("the previous agent's datapath is removed");
     lab.down();
 }

@@ -12,32 +12,32 @@ use crate::mesh;
 
 const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 /// Number of nodes on the smaller side of the partition.
-const FEWER: usize = 2;
-const APART: Duration = Duration::from_secs(60);
+const MINORITY_SIZE: usize = 2;
+const PARTITION_DURATION: Duration = Duration::from_secs(60);
 /// Number of pods that each node adds during the partition.
 const ROUNDS: u32 = 6;
 /// Maximum time from the end of the partition until all nodes have the same state.
-const AGREED: Duration = Duration::from_secs(5);
-const PATIENCE: Duration = Duration::from_secs(30);
+const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A pool with five pods per block, so that every node needs a second block during the partition.
 const POOLS: &str = "pools=[{cidr: 10.32.0.0/17, blockSize: 29}]";
 
 #[test]
 fn both_sides_start_pods_and_agree_in_time() {
-    part(&mesh(5, &["--pods", "1", "--set", POOLS]));
+    partition_and_heal(&mesh(5, &["--pods", "1", "--set", POOLS]));
 }
 
 #[test]
-fn both_sides_tell_nobody_else_what_pods_say() {
+fn traffic_stays_encrypted_during_a_partition() {
     let lab = mesh(5, &["--pods", "1", "--set", POOLS, "--set", "encryption=required"]);
     let wire = Wire::listen(&lab, NODES.len());
-    part(&lab);
+    partition_and_heal(&lab);
     let heard = wire.end();
     assert!(heard.frames > 1000 && heard.secrets == 0, "{heard:?}");
 }
 
-fn part(lab: &Lab) {
-    let (some, others) = NODES.split_at(FEWER);
+fn partition_and_heal(lab: &Lab) {
+    let (some, others) = NODES.split_at(MINORITY_SIZE);
     let change = |verb: &str| {
         for (one, other) in some.iter().flat_map(|one| others.iter().map(move |other| (one, other))) {
             lab.lab(&["fault", verb, "partition", one, other]).ok();
@@ -51,14 +51,14 @@ fn part(lab: &Lab) {
         for node in NODES {
             lab.lab(&["pod", "add", &format!("{node}-{round}"), "--node", node]).ok();
         }
-        thread::sleep((APART * round / ROUNDS).saturating_sub(start.elapsed()));
+        thread::sleep((PARTITION_DURATION * round / ROUNDS).saturating_sub(start.elapsed()));
     }
     assert_ne!(view(lab, "n1"), view(lab, "n5"), "the two sides must not exchange state");
     change("rm");
 
     let healed = Instant::now();
     let pods = NODES.len() * (ROUNDS as usize + 1);
-    wait_until("all nodes have the same view", PATIENCE, || {
+    wait_until("all nodes have the same view", WAIT_TIMEOUT, || {
         // Query all nodes in parallel. Querying them in sequence would take as long as the convergence itself.
         let views = thread::scope(|scope| {
             let asked = NODES.map(|node| scope.spawn(move || view(lab, node)));
@@ -68,13 +68,13 @@ fn part(lab: &Lab) {
         let is_whole = views[0].macs.as_array().map(Vec::len) == Some(NODES.len() + pods);
         is_whole && views.iter().all(|view| *view == views[0])
     });
-    figures::promised("two halves of a mesh meet: one view after", healed.elapsed(), AGREED);
+    figures::promised("two halves of a mesh meet: one view after", healed.elapsed(), MAX_CONVERGENCE_TIME);
     let status = lab.lab(&["status", "-o", "json"]).ok().json();
     let rows = status["pods"].as_array().unwrap();
     let addresses: Vec<&Value> = rows.iter().flat_map(|pod| pod["addresses"].as_array().unwrap()).collect();
     let different: BTreeSet<String> = addresses.iter().map(ToString::to_string).collect();
     assert_eq!((addresses.len(), different.len()), (pods, pods), "{status}");
-    assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
     let is_told = |node: &&str| {
         let status = lab.status(node);
         let conditions = status["conditions"].as_array().unwrap();

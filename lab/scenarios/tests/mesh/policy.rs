@@ -6,7 +6,7 @@ use tartan_scenarios::{Place, policies, wait_until};
 
 use crate::mesh;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A pod port that nothing else uses.
 const PORT: u16 = 9000;
 
@@ -22,10 +22,10 @@ fn policies_hold_in_both_families_on_a_node_and_between_nodes() {
     let server = places("server");
     let (friends, foes) = (["friend", "ally"].map(places), ["foe", "stranger"].map(places));
     let all_reach = |pods: &[Vec<Place>]| pods.iter().all(|pod| families(pod, &server) == 2);
-    wait_until("all reach the server", PATIENCE, || all_reach(&friends) && all_reach(&foes));
+    wait_until("all reach the server", WAIT_TIMEOUT, || all_reach(&friends) && all_reach(&foes));
     policies::apply(&lab, &policies::only_from("server", &["friend", "ally"]));
     assert_eq!(foes.map(|pod| families(&pod, &server)), [0, 0], "on the server's node, and on the other one");
-    wait_until("only friends reach the server", PATIENCE, || all_reach(&friends));
+    wait_until("only friends reach the server", WAIT_TIMEOUT, || all_reach(&friends));
 }
 
 /// Returns the number of address families in which one pod reaches another.

@@ -10,28 +10,32 @@ use tartan_scenarios::{Capture, Lab, Place, SECRET, Wire, figures, inside, wait_
 use crate::mesh;
 
 /// How long a new bridge floods multicast to all ports (`br_multicast_querier_exists`).
-const UNSORTED: Duration = Duration::from_secs(12);
+const INITIAL_FLOOD_TIME: Duration = Duration::from_secs(12);
 /// Maximum time for a bridge to learn a multicast member whose first report it missed. A new bridge repeats its query every 5
 /// s, and members take up to 10 s to answer. The rest is a margin for busy machines.
-const ASKED_AGAIN: Duration = Duration::from_secs(45);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(45);
 /// Timeout for waits whose duration is not measured.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// If no datagram arrives for this long, the receiver assumes that no more will come.
-const SILENCE: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 const PORT: u16 = 4747;
 /// A multicast group from the administratively scoped range (RFC 2365).
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 47, 47);
 const DATAGRAMS: u8 = 20;
 /// Maximum time from starting the lab until all pods reach each other.
-const UP: Duration = Duration::from_secs(10);
+const MAX_STARTUP_TIME: Duration = Duration::from_secs(10);
 
 #[test]
 fn five_nodes_are_one_segment_in_time() {
     for more in [&[][..], &["--set", "encryption=required"][..]] {
         let start = Instant::now();
         let lab = mesh(5, &[&["--pods", "1", "--family", "dual"], more].concat());
-        assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
-        figures::promised(&format!("5 nodes and their pods are one segment {more:?}"), start.elapsed(), UP);
+        assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
+        figures::promised(
+            &format!("5 nodes and their pods are one segment {more:?}"),
+            start.elapsed(),
+            MAX_STARTUP_TIME,
+        );
 
         let wire = Wire::listen(&lab, 5);
         lab.assert_full(5, &["--family", "ipv4"]);
@@ -46,17 +50,17 @@ fn five_nodes_are_one_segment_in_time() {
             let own = block.split('/').next().unwrap();
             lab.in_pod("p1", &["ping", "-c", "1", "-W", "2", own]);
         }
-        let ears = ["p2", "p3", "p4", "p5"].map(|pod| Ear::open(&lab, pod));
-        assert_told_once(&open_mouth(&lab), Ipv4Addr::BROADCAST, &ears);
+        let ears = ["p2", "p3", "p4", "p5"].map(|pod| Receiver::open(&lab, pod));
+        assert_delivered_once(&open_sender(&lab), Ipv4Addr::BROADCAST, &ears);
         let heard = wire.end();
         assert!(heard.frames > 0 && (more.is_empty() || heard.secrets == 0), "{heard:?}");
     }
 }
 
 #[test]
-fn hosts_beyond_the_router_reach_pods_of_all_nodes_by_one_of_them() {
+fn external_hosts_reach_all_pods_through_one_node() {
     let lab = mesh(2, &["--pods", "1"]);
-    assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
     let node = Place::node(&lab, "n1").address.to_string();
     for pod in ["default/p1", "default/p2"] {
         let address = lab.addresses(pod)[0].to_string();
@@ -69,18 +73,18 @@ fn hosts_beyond_the_router_reach_pods_of_all_nodes_by_one_of_them() {
 fn a_broadcast_reaches_every_pod_once() {
     for encryption in ["off", "required"] {
         let lab = mesh(3, &["--pods", "2", "--set", &format!("encryption={encryption}")]);
-        assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other");
-        let sorted = Instant::now() + UNSORTED;
-        let ears = ["p2", "p3", "p4", "p5", "p6"].map(|pod| Ear::open(&lab, pod));
-        let deaf = Deaf::add(&lab);
+        assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
+        let sorted = Instant::now() + INITIAL_FLOOD_TIME;
+        let ears = ["p2", "p3", "p4", "p5", "p6"].map(|pod| Receiver::open(&lab, pod));
+        let deaf = NonMember::add(&lab);
         let wire = Wire::listen(&lab, 3);
-        assert_each_hears_once(&lab, &ears, &deaf, sorted);
+        assert_each_receives_once(&lab, &ears, &deaf, sorted);
         if encryption == "off" {
             // With VXLAN blocked between two nodes, some nodes get their copy through VXLAN, and others through the sleeve.
             lab.lab(&["fault", "add", "block-udp", "8472", "n1", "n2"]).ok();
             // Querying an agent changes its probes, so wait for packets to pass before the first query.
-            assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other again");
-            wait_until("n1 and n2 use the sleeve", PATIENCE, || {
+            assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other again");
+            wait_until("n1 and n2 use the sleeve", WAIT_TIMEOUT, || {
                 let is_in_use = |node: &str, peer: &str| {
                     let peers = lab.ask(node, &["peers"]);
                     let mut peers = peers.as_array().unwrap().iter();
@@ -88,7 +92,7 @@ fn a_broadcast_reaches_every_pod_once() {
                 };
                 is_in_use("n1", "n2") && is_in_use("n2", "n1")
             });
-            assert_each_hears_once(&lab, &ears, &deaf, sorted);
+            assert_each_receives_once(&lab, &ears, &deaf, sorted);
         }
         let heard = wire.end();
         assert!(heard.frames > 0 && (encryption == "off" || heard.secrets == 0), "{heard:?}");
@@ -100,7 +104,7 @@ fn a_broadcast_reaches_every_pod_once() {
 #[test]
 fn a_pod_resolves_its_node_although_the_bridge_has_missed_the_nodes_report() {
     let lab = mesh(2, &["--pods", "1", "--family", "ipv6"]);
-    thread::sleep(UNSORTED);
+    thread::sleep(INITIAL_FLOOD_TIME);
     let block = lab.blocks("n2", "n1").remove(0);
     lab.in_pod("p1", &["ip", "neighbor", "flush", "dev", "eth0"]);
     lab.on_node("n1", &["sh", "-c", "bridge mdb del dev tartan0 port tartan0 grp ff02::1:ff00:0 || true"]);
@@ -108,25 +112,25 @@ fn a_pod_resolves_its_node_although_the_bridge_has_missed_the_nodes_report() {
 }
 
 /// A socket in a pod that receives broadcasts and the multicast group `GROUP`.
-struct Ear {
+struct Receiver {
     pod: &'static str,
     socket: UdpSocket,
 }
 
-impl Ear {
-    fn open(lab: &Lab, pod: &'static str) -> Ear {
+impl Receiver {
+    fn open(lab: &Lab, pod: &'static str) -> Receiver {
         let listen = || -> io::Result<UdpSocket> {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
             socket.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;
-            socket.set_read_timeout(Some(SILENCE))?;
+            socket.set_read_timeout(Some(QUIET_PERIOD))?;
             Ok(socket)
         };
-        Ear { pod, socket: inside(&lab.netns(&format!("default_{pod}")), listen).unwrap() }
+        Receiver { pod, socket: inside(&lab.netns(&format!("default_{pod}")), listen).unwrap() }
     }
 
     /// Returns the sorted numbers received since the last call. Waits until at least `least` have arrived and no more follow.
     fn heard(&self, least: usize) -> Vec<u8> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + WAIT_TIMEOUT;
         let mut number = [0];
         let mut heard = Vec::new();
         loop {
@@ -141,20 +145,20 @@ impl Ear {
 }
 
 /// A pod that has not joined the multicast group.
-struct Deaf {
+struct NonMember {
     /// Capture of the group's packets that reach the pod. `None` if the kernel floods them to all pods because it lacks
     /// CONFIG_BRIDGE_IGMP_SNOOPING.
     capture: Option<Capture>,
 }
 
-impl Deaf {
+impl NonMember {
     #[track_caller]
-    fn add(lab: &Lab) -> Deaf {
+    fn add(lab: &Lab) -> NonMember {
         lab.lab(&["pod", "add", "deaf", "--node", "n2"]).ok();
         let bridge = lab.on_node("n2", &["ip", "-d", "link", "show", "dev", "tartan0"]);
         let filter = format!("udp and dst host {GROUP}");
         let listen = || Capture::start(&lab.netns_name("default_deaf"), &[filter.as_str()]);
-        Deaf { capture: bridge.contains("mcast_querier ").then(listen) }
+        NonMember { capture: bridge.contains("mcast_querier ").then(listen) }
     }
 
     /// Returns the length of the capture's output, which grows with each packet.
@@ -166,43 +170,43 @@ impl Deaf {
 /// Asserts that each receiver gets each broadcast and multicast from `p1` exactly once. Multicast is sent only after the time
 /// `sorted`, because the bridges may flood it until then.
 #[track_caller]
-fn assert_each_hears_once(lab: &Lab, ears: &[Ear], deaf: &Deaf, sorted: Instant) {
-    let mouth = open_mouth(lab);
+fn assert_each_receives_once(lab: &Lab, ears: &[Receiver], deaf: &NonMember, sorted: Instant) {
+    let mouth = open_sender(lab);
     for to in [Ipv4Addr::BROADCAST, GROUP] {
         if to == GROUP {
             thread::sleep(sorted.saturating_duration_since(Instant::now()));
         }
         // Wait until the bridges have learned the group's members.
-        wait_until("only the intended pods receive the datagram", ASKED_AGAIN, || {
+        wait_until("only the intended pods receive the datagram", MEMBERSHIP_TIMEOUT, || {
             let before = deaf.heard();
-            tell(&mouth, to, 0);
+            send_number(&mouth, to, 0);
             let hearing = ears.iter().filter(|ear| !ear.heard(0).is_empty()).count();
             hearing == ears.len() && deaf.heard() == before
         });
         let before = deaf.heard();
-        assert_told_once(&mouth, to, ears);
+        assert_delivered_once(&mouth, to, ears);
         assert_eq!(deaf.heard(), before, "a pod outside the group received packets for {to}");
     }
 }
 
 /// Opens the socket from which pod `p1` sends.
-fn open_mouth(lab: &Lab) -> UdpSocket {
+fn open_sender(lab: &Lab) -> UdpSocket {
     let mouth = inside(&lab.netns("default_p1"), || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap();
     mouth.set_broadcast(true).unwrap();
     mouth
 }
 
 #[track_caller]
-fn tell(mouth: &UdpSocket, to: Ipv4Addr, number: u8) {
+fn send_number(mouth: &UdpSocket, to: Ipv4Addr, number: u8) {
     let message = [[number].as_slice(), SECRET].concat();
     assert_eq!(mouth.send_to(&message, (to, PORT)).unwrap(), message.len());
 }
 
 /// Sends numbered datagrams, and asserts that each receiver gets each of them exactly once.
 #[track_caller]
-fn assert_told_once(mouth: &UdpSocket, to: Ipv4Addr, ears: &[Ear]) {
+fn assert_delivered_once(mouth: &UdpSocket, to: Ipv4Addr, ears: &[Receiver]) {
     let all: Vec<u8> = (1..=DATAGRAMS).collect();
-    all.iter().for_each(|number| tell(mouth, to, *number));
+    all.iter().for_each(|number| send_number(mouth, to, *number));
     for ear in ears {
         assert_eq!(ear.heard(all.len()), all, "datagrams that {} received for {to}", ear.pod);
     }

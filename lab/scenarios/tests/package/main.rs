@@ -63,13 +63,13 @@ fn cache() -> Option<Cache> {
 }
 
 /// A machine that has the package file (not yet installed) and a root file system for containers.
-struct Bare(Machine);
+struct FreshMachine(Machine);
 
-impl Bare {
-    fn start(cache: &Cache, release: Release, name: &str, package: &Path) -> Bare {
+impl FreshMachine {
+    fn start(cache: &Cache, release: Release, name: &str, package: &Path) -> FreshMachine {
         let machine = Machine::start(cache, release, name).unwrap();
         fs::copy(package.join(PACKAGE), machine.path("/root").join(PACKAGE)).unwrap();
-        let bare = Bare(machine);
+        let bare = FreshMachine(machine);
         bare.run(
             "mkdir -p /image/bin /image/etc /image/proc /image/sys /image/dev /image/run /image/tmp
              cp /bin/busybox /image/bin
@@ -111,7 +111,7 @@ impl Bare {
 
     /// Asserts that the machine's state equals `before`, with nothing left over and nothing missing.
     #[track_caller]
-    fn assert_as(&self, before: &BTreeSet<String>) {
+    fn assert_unchanged_since(&self, before: &BTreeSet<String>) {
         let now = self.traces();
         let differences: Vec<&String> = now.symmetric_difference(before).collect();
         assert!(differences.is_empty(), "{differences:#?}");
@@ -137,7 +137,7 @@ fn page() -> impl Iterator<Item = Block> {
 
 /// Runs the page's commands under the headings `steps`, after applying the text replacements in `replaced`.
 #[track_caller]
-fn get_started(machine: &Bare, steps: &[&str], replaced: &[(&str, &str)]) {
+fn get_started(machine: &FreshMachine, steps: &[&str], replaced: &[(&str, &str)]) {
     let mut left: Vec<&(&str, &str)> = replaced.iter().collect();
     for block in page().filter(|block| steps.contains(&block.section.as_str())) {
         for line in block.text.lines() {
@@ -156,7 +156,7 @@ fn get_started(machine: &Bare, steps: &[&str], replaced: &[(&str, &str)]) {
 fn podman_on_debian_12() {
     let Some(cache) = cache() else { return };
     let _lock = lock();
-    let machine = Bare::start(&cache, Release::Bookworm, "n1", pack(&programs()).path());
+    let machine = FreshMachine::start(&cache, Release::Bookworm, "n1", pack(&programs()).path());
     machine.run(PODMAN);
     machine.run(
         "ip link add eth0 type veth peer name wire; ip address add 192.0.2.2/24 dev eth0
@@ -169,7 +169,7 @@ fn podman_on_debian_12() {
     machine.run("tartan status && podman rm -f -t 0 web db && dpkg --purge tartan");
     // The page tells users to create this file, so the package does not remove it.
     machine.run("cd /etc/containers; rm containers.conf.d/tartan.conf; rmdir containers.conf.d");
-    machine.assert_as(&before);
+    machine.assert_unchanged_since(&before);
 }
 
 /// The machine has no uplink, like an offline laptop.
@@ -177,7 +177,7 @@ fn podman_on_debian_12() {
 fn containerd_on_debian_13() {
     let Some(cache) = cache() else { return };
     let _lock = lock();
-    let machine = Bare::start(&cache, Release::Trixie, "n1", pack(&programs()).path());
+    let machine = FreshMachine::start(&cache, Release::Trixie, "n1", pack(&programs()).path());
     let before = machine.traces();
     machine.run(
         "dpkg -i /root/tartan.deb
@@ -203,7 +203,7 @@ fn containerd_on_debian_13() {
          pkill -x containerd; while pgrep -x containerd; do sleep 0.05; done
          dpkg --purge tartan; find /opt/cni -type l -delete; rmdir /opt/cni/bin /opt/cni /sys/fs/cgroup/default",
     );
-    machine.assert_as(&before);
+    machine.assert_unchanged_since(&before);
 }
 
 /// dpkg passes the same arguments to postinst for an upgrade and for an installation after a removal.
@@ -211,7 +211,7 @@ fn containerd_on_debian_13() {
 fn an_upgrade_leaves_a_stopped_agent_alone_and_an_installation_after_a_removal_starts_it() {
     let Some(cache) = cache() else { return };
     let _lock = lock();
-    let machine = Bare::start(&cache, Release::Bookworm, "n1", pack(&programs()).path());
+    let machine = FreshMachine::start(&cache, Release::Bookworm, "n1", pack(&programs()).path());
     // There is no service manager, so a script records the command that it would receive.
     machine.run(
         "mkdir -p /run/systemd/system
@@ -233,7 +233,7 @@ fn an_upgrade_leaves_a_stopped_agent_alone_and_an_installation_after_a_removal_s
 fn the_agent_of_a_container_outlives_the_package() {
     let Some(cache) = cache() else { return };
     let _lock = lock();
-    let machine = Bare::start(&cache, Release::Bookworm, "n1", pack(&programs()).path());
+    let machine = FreshMachine::start(&cache, Release::Bookworm, "n1", pack(&programs()).path());
     machine.run(&format!(
         "dpkg -i /root/tartan.deb
          cd /root

@@ -14,7 +14,7 @@ use tartan_kernel::{Kernel, Marks, netns};
 use tartan_scenarios::figures::{self, quantile};
 use tartan_scenarios::{CROWD_POOLS, Container, KernelBefore, Lab, lock, pod_of_peer, wait_until};
 
-use crate::state::{kernel, until_judged};
+use crate::state::{kernel, time_until_table_changes};
 
 /// The number of pods on each peer. The rest of its block is left for new pods.
 const PER_PEER: usize = 200;
@@ -70,7 +70,7 @@ impl Cluster {
     fn wait_for_remote_pods(&self, pods: usize) {
         let is_binding =
             |row: &&Row| matches!(row, Row::Policy(PolicyRow::Remote(RemoteRow::Binding { .. })));
-        self.lab.wait_until_at_rest("n1");
+        self.lab.wait_until_agent_is_idle("n1");
         wait_until("all pods are in the table", TIMEOUT, || {
             self.rows().iter().filter(is_binding).count() == 2 * pods
         });
@@ -177,7 +177,7 @@ pub(crate) fn cluster_size() {
         let [small, large] = times.map(|mut times| quantile(&mut times, 0.5));
         let figure = format!("{:.2} ({large:.2} ms and {small:.2} ms)", large / small);
         figures::row(what, &figure, &figures::aim("≤ 2", large <= 2.0 * small));
-        clusters.iter().for_each(|cluster| cluster.lab.wait_until_at_rest("n1"));
+        clusters.iter().for_each(|cluster| cluster.lab.wait_until_agent_is_idle("n1"));
     };
     let guests = |cluster: &Cluster| {
         Vec::from_iter((0..TURNS).map(|n| Container::make(&cluster.lab, "n1", CLIENTS + n)))
@@ -195,7 +195,7 @@ pub(crate) fn cluster_size() {
             store
                 .write_all(&[pod_of_peer(turn, PER_PEER, Some(&format!("app=a{}", turn % APPLICATIONS)))])
                 .unwrap();
-            until_judged(kernel, start)
+            time_until_table_changes(kernel, start)
         },
     );
     let containers = clusters.each_ref().map(guests);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use tartan_scenarios::policies::{add_pods, apply, entry, only_from};
+use tartan_scenarios::policies::{add_pods, entry};
 use tartan_scenarios::{Place, figures, inside, wait_until};
 
 use crate::state::State;
@@ -14,13 +14,13 @@ use crate::times;
 
 const APPLIES: usize = 100;
 /// Pause between datagrams, which results in about 10,000 datagrams per second.
-const BEAT: Duration = Duration::from_micros(50);
+const SEND_INTERVAL: Duration = Duration::from_micros(50);
 /// If no datagram arrives for this long, the flow counts as denied.
-const SILENCE: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(5);
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A continuous stream of datagrams between two pods, which records when the last one arrived.
-struct Rain {
+struct DatagramStream {
     begin: Instant,
     stop: Arc<AtomicBool>,
     /// Arrival time of the last datagram, in microseconds since `begin`.
@@ -28,8 +28,8 @@ struct Rain {
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Rain {
-    fn start(from: &Place, to: &Place) -> Rain {
+impl DatagramStream {
+    fn start(from: &Place, to: &Place) -> DatagramStream {
         let at = SocketAddr::new(to.address, 9000);
         let receiver = inside(&to.netns, || UdpSocket::bind(at)).expect("a socket");
         receiver.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
@@ -41,7 +41,7 @@ impl Rain {
             while !sends.load(Ordering::Relaxed) {
                 // Ignore send errors: a denied datagram simply does not arrive.
                 let _ = sender.send_to(b"x", at);
-                thread::sleep(BEAT);
+                thread::sleep(SEND_INTERVAL);
             }
         });
         let receiving = thread::spawn(move || {
@@ -51,7 +51,7 @@ impl Rain {
                 }
             }
         });
-        Rain { begin, stop, last, threads: vec![sending, receiving] }
+        DatagramStream { begin, stop, last, threads: vec![sending, receiving] }
     }
 
     fn last(&self) -> Instant {
@@ -60,13 +60,13 @@ impl Rain {
 
     /// Waits for a policy change to take effect. If `denied`, returns the arrival time of the last datagram. Otherwise, returns
     /// that of the first datagram since `after`.
-    fn turned(&self, denied: bool, after: Instant) -> Instant {
+    fn wait_for_change(&self, denied: bool, after: Instant) -> Instant {
         match denied {
-            true => wait_until("datagrams stop", PATIENCE, || self.last().elapsed() > SILENCE),
+            true => wait_until("datagrams stop", WAIT_TIMEOUT, || self.last().elapsed() > QUIET_PERIOD),
             false => {
                 while self.last() < after {
-                    assert!(after.elapsed() < PATIENCE, "no datagram");
-                    thread::sleep(BEAT);
+                    assert!(after.elapsed() < WAIT_TIMEOUT, "no datagram");
+                    thread::sleep(SEND_INTERVAL);
                 }
             }
         }
@@ -74,7 +74,7 @@ impl Rain {
     }
 }
 
-impl Drop for Rain {
+impl Drop for DatagramStream {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
@@ -87,34 +87,26 @@ pub(crate) fn seen_by_packets(state: &State) {
     let lab = state.lab();
     add_pods(lab, &["watched@n1", "watcher@n1"]);
     let [from, to] = ["watcher", "watched"].map(|pod| Place::pod(lab, pod));
-    let rain = Rain::start(&from, &to);
+    let rain = DatagramStream::start(&from, &to);
     let store = lab.open_store();
     let write = |denied: bool| {
         let from = if denied { "app=nobody" } else { "app=watcher" };
         store.write_all(&[entry("to-watched", "app=watched", Some(from))]).expect("to write");
     };
     write(false);
-    wait_until("datagrams", PATIENCE, || rain.last().elapsed() < SILENCE);
+    wait_until("datagrams", WAIT_TIMEOUT, || rain.last().elapsed() < QUIET_PERIOD);
     let mut seen = [Vec::new(), Vec::new()];
     let applies = times(APPLIES);
     for number in 0..applies {
         // Let the agent become idle between changes.
-        thread::sleep(SILENCE);
+        thread::sleep(QUIET_PERIOD);
         let denied = number % 2 == 0;
         let start = Instant::now();
         write(denied);
-        seen[usize::from(denied)].push(rain.turned(denied, start).saturating_duration_since(start));
+        seen[usize::from(denied)].push(rain.wait_for_change(denied, start).saturating_duration_since(start));
     }
     let [allowed, denied] = seen;
     figures::spread("New allow rule, until the first packet arrives", allowed, &[(50, 20.0)]);
     figures::spread("New deny rule, until the last packet arrives", denied, &[(50, 20.0)]);
     lab.write_entries(&[("policy/default/to-watched".into(), None)]);
-    let mut times = Vec::new();
-    for number in 0..applies {
-        let from: &[&str] = if number % 2 == 0 { &["nobody"] } else { &["watcher"] };
-        let start = Instant::now();
-        apply(lab, &only_from("watched", from));
-        times.push(start.elapsed());
-    }
-    figures::spread("`apply --wait`, which also waits for the simulated peers that never answer", times, &[]);
 }

@@ -44,7 +44,7 @@ pub(crate) fn compare() {
         (0..PEERS).map(|n| entry(&format!("guest{n}"), &format!("app=guest{n}"), Some("app=client")));
     let rest = entry("rest", "app=rest", Some("app=rest"));
     lab.write_entries(&Vec::from_iter((0..PEERS * PER_PEER).map(pod).chain(policies).chain([rest])));
-    NODES.iter().for_each(|node| lab.wait_until_at_rest(node));
+    NODES.iter().for_each(|node| lab.wait_until_agent_is_idle(node));
     let flows = open(&lab);
     run(&flows, PERIODS / 2);
     let mut at_rest = None;

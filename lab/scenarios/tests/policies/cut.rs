@@ -26,8 +26,8 @@ pub(crate) fn denied_streams() {
         .map(|((from, to, kind), port)| Stream::start(kind, &place(from), &place("server"), to, port))
         .collect();
     let denies = times(DENIES);
-    // For each kind of stream: the times of the last packet, measured from the start and from the end of `apply`.
-    let mut last = Kind::ALL.map(|kind| (kind, Vec::new(), Vec::new()));
+    // For each kind of stream: the times of the last packet, measured from the end of `apply`.
+    let mut last = Kind::ALL.map(|kind| (kind, Vec::new()));
     let mut applies = Vec::new();
     for _ in 0..denies {
         apply(&lab, &only_from("server", &["near", "far", "friend"]));
@@ -37,20 +37,18 @@ pub(crate) fn denied_streams() {
         let applied = Instant::now();
         applies.push(applied - start);
         std::thread::sleep(LATE);
-        for (kind, whole, late) in &mut last {
+        for (kind, late) in &mut last {
             let ends = streams.iter().filter(|stream| stream.kind() == *kind).filter_map(Stream::last);
             let end = ends.max().expect("at least one received packet");
-            whole.push(end.saturating_duration_since(start));
             late.push(end.saturating_duration_since(applied));
         }
     }
-    for (kind, whole, late) in last {
+    for (kind, late) in last {
         let what = match kind {
             Kind::Push => "TCP pushed by the server",
             Kind::Ask => "TCP request and response",
             Kind::OneWay => "One-way UDP",
         };
-        figures::spread(&format!("{what}: last packet after `apply --wait` starts"), whole, &[]);
         figures::spread(&format!("{what}: last packet after `apply --wait` returns"), late, &[(100, 50.0)]);
     }
     figures::spread("`apply --wait`", applies, &[]);

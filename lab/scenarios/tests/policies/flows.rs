@@ -16,11 +16,11 @@ const SELECTING: [usize; 4] = [1, 100, 1_000, 10_000];
 /// Number of tiered Calico policies that select the server.
 const IN_TIERS: usize = 1_000;
 /// Maximum relative difference at which two medians count as equal, unless the noise is larger.
-const EQUAL: f64 = 0.05;
+const EQUALITY_TOLERANCE: f64 = 0.05;
 /// Maximum time that policy may add to a round trip, in microseconds.
-const MOST: f64 = 1.5;
+const MAX_ADDED_MICROS: f64 = 1.5;
 /// Timeout for the agent to load all policies.
-const PATIENCE: Duration = Duration::from_secs(120);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Series {
     name: String,
@@ -32,11 +32,10 @@ struct Series {
 pub(crate) fn compare() {
     let _lock = lock();
     let up = |name, policy: &str| {
-        // Disable masquerading, because it enables conntrack, whose cost must be attributed to policy here.
-        let sets = [policy, "attachment=routed", "masquerade=false"];
-        let mut args = vec!["--nodes", "1", "--pods", "0", "--family", "dual"];
-        sets.iter().for_each(|set| args.extend(["--set", set]));
-        Lab::beside(name, &args)
+        Lab::beside(
+            name,
+            &["--preset", "canal", "--nodes", "1", "--pods", "0", "--family", "dual", "--set", policy],
+        )
     };
     let (off, on, selected) =
         (up("bench-off", "policy=false"), up("bench-on", "policy=true"), up("bench-many", "policy=true"));
@@ -55,9 +54,9 @@ pub(crate) fn compare() {
     let rounds = times(ROUNDS);
     for family in Family::ALL {
         let mut all = vec![
-            series("without policy", way(&off, "server", family)),
-            series("without policy, again", way(&off, "server", family)),
-            series("`policy: true`, no policies", way(&on, "server", family)),
+            series("`policy: false`", way(&off, "server", family)),
+            series("`policy: false`, again", way(&off, "server", family)),
+            series("no policies", way(&on, "server", family)),
             series("1 policy, again", way(&selected, &server(counts[0]), family)),
         ];
         for count in counts {
@@ -114,7 +113,10 @@ fn select(lab: &Lab, counts: &[usize]) {
 /// Waits until the agent has the policies that allow the client to reach the servers.
 fn wait_until_open(lab: &Lab, servers: &[String]) {
     let is_open = |server: &String| lab.verb("n1", &["explain", "client", &format!("{server}:80")]).code == 0;
-    assert!(holds_within(PATIENCE, || servers.iter().all(is_open)), "the agent has not loaded the policies");
+    assert!(
+        holds_within(LOAD_TIMEOUT, || servers.iter().all(is_open)),
+        "the agent has not loaded the policies"
+    );
     lab.wait_until_healthy(&["n1"]);
 }
 
@@ -140,7 +142,7 @@ fn print(family: Family, rounds: usize, others: &[String], all: &[Series]) {
         values.sort_by(f64::total_cmp);
         values[values.len() / 2]
     };
-    let head = ["without policy", "`policy: true`, no policies", "1 policy"];
+    let head = ["`policy: false`", "no policies", "1 policy"];
     println!(
         "| {family}, median of {rounds} rounds | {} | {} | A/A spread |",
         head.join(" | "),
@@ -151,11 +153,11 @@ fn print(family: Family, rounds: usize, others: &[String], all: &[Series]) {
         let apart = |a: f64, b: f64| (a - b).abs() / a.min(b);
         let one = median("1 policy", at);
         let spread = apart(one, median("1 policy, again", at))
-            .max(apart(median("without policy", at), median("without policy, again", at)));
+            .max(apart(median("`policy: false`", at), median("`policy: false`, again", at)));
         let shown = head.map(|name| metric.shown(median(name, at)));
         let beside = others.iter().map(|name| {
             let ratio = median(name, at) / one;
-            let is_equal = (ratio - 1.0).abs() <= EQUAL.max(2.0 * spread);
+            let is_equal = (ratio - 1.0).abs() <= EQUALITY_TOLERANCE.max(2.0 * spread);
             format!(
                 "{ratio:.2}, {}",
                 if is_equal {
@@ -176,7 +178,7 @@ fn print(family: Family, rounds: usize, others: &[String], all: &[Series]) {
             spread * 100.0
         );
     }
-    let more = median("1 policy", 0) - median("without policy", 0);
-    let aim = figures::aim(&format!("at most {MOST} µs"), more <= MOST);
+    let more = median("1 policy", 0) - median("`policy: false`", 0);
+    let aim = figures::aim(&format!("at most {MAX_ADDED_MICROS} µs"), more <= MAX_ADDED_MICROS);
     println!("\nOne policy adds {more:.1} µs to a round trip. The aim is {aim}.\n");
 }

@@ -12,7 +12,6 @@ mod applications;
 mod changes;
 mod churn;
 mod cut;
-mod engine;
 mod flows;
 mod sets;
 mod state;
@@ -32,34 +31,26 @@ fn times(usual: usize) -> usize {
 fn connections_under_policies() {
     figures::section(
         "Cost of policy",
-        "Two pods on one node, dual stack, with `attachment: routed`. `masquerade: false` is set, so that the cost of connection tracking \
-         counts as a cost of policy. Ratios are relative to one policy; lower is better.",
+        "Two pods on one node. Preset `canal`, dual stack. Ratios are relative to one policy; lower is better.",
     );
     flows::compare();
     println!("BENCH-END");
 }
 
-/// Compares tiered Calico policies that use network sets with the same number of Kubernetes policies.
 #[test]
 #[ignore = "a benchmark: cargo xtask bench"]
-fn many_policies_of_kubernetes_and_of_calico() {
-    for crowd in [Crowd::Open, Crowd::InTiers] {
-        measure(crowd);
-    }
+fn thousands_of_policies() {
+    [Crowd::Isolated, Crowd::InTiers].into_iter().for_each(measure);
 }
 
 #[test]
 #[ignore = "a benchmark: cargo xtask bench"]
-fn many_isolated_endpoints() {
-    measure(Crowd::Isolated);
+fn denying_established_connections() {
     figures::table(
         "Denying established connections",
         "Preset `canal`, dual stack, on one node and between two nodes.",
     );
     cut::denied_streams();
-    println!("BENCH-END");
-    figures::table("The policy compiler", "The library alone, without an agent.");
-    engine::many();
     println!("BENCH-END");
 }
 
@@ -81,13 +72,11 @@ fn measure(crowd: Crowd) {
     state.begin_table();
     let _pods = state::pods(&state);
     state::remote_pods(&state);
-    if crowd != Crowd::Isolated {
-        changes::seen_by_packets(&state);
-    }
     if crowd == Crowd::InTiers {
+        changes::seen_by_packets(&state);
         sets::growing(&state);
     }
-    state::verification(&state);
+    state::memory_and_restarts(&state);
     println!("BENCH-END");
     state.down();
 }

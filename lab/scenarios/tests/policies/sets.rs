@@ -9,7 +9,7 @@ use tartan_dataplane::policy::PolicyRow;
 use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_scenarios::figures;
 
-use crate::state::{State, kernel, until_judged};
+use crate::state::{State, kernel, time_until_table_changes};
 use crate::times;
 
 pub(crate) const TIERS: usize = 20;
@@ -114,7 +114,7 @@ pub(crate) fn growing(state: &State) {
         kernel.poll_events();
         let start = Instant::now();
         store.write_all(&written).expect("to write");
-        taken.push(until_judged(&mut kernel, start));
+        taken.push(time_until_table_changes(&mut kernel, start));
     }
     let now = ranges(kernel.read_policy().expect("to read"));
     assert_eq!(now - before, added, "ranges in the kernel");

@@ -23,10 +23,10 @@ const APPS: usize = 100;
 const ADDS: usize = 200;
 /// Number of remote pods that are written to the store in sequence.
 const REMOTE: usize = 200;
-/// Number of measured reads of the policy table, and of measured agent restarts.
-const READINGS: usize = 5;
+/// Number of measured agent restarts.
+const RESTARTS: usize = 5;
 const NEW_POD_AIMS: [(u8, f64); 2] = [(50, 5.0), (99, 20.0)];
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A lab whose store contains the benchmark's policies and remote pods.
 pub(crate) struct State {
@@ -37,11 +37,9 @@ pub(crate) struct State {
 /// How the policies apply to remote pods.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Crowd {
-    /// The policies select only local pods. Remote pods appear only as allowed sources.
-    Open,
-    /// The policies also select all remote pods, so this node also checks what its pods send to them.
+    /// NetworkPolicies select all remote pods, so this node also checks what its pods send to them.
     Isolated,
-    /// Like [`Crowd::Open`], but with tiered Calico policies that also allow network sets.
+    /// Tiered Calico policies select only local pods, and allow remote pods and network sets as sources.
     InTiers,
 }
 
@@ -56,14 +54,11 @@ impl State {
 
     pub(crate) fn begin_table(&self) {
         let title = match self.crowd {
-            Crowd::Open => "NetworkPolicies that select local pods".into(),
             Crowd::Isolated => "NetworkPolicies that select all pods".into(),
             Crowd::InTiers => sets::described(),
         };
-        let setup = format!(
-            "{} remote pods. Dual stack, with larger pools, `policy: true` and `attachment: routed`.",
-            times(PEERS) * PODS
-        );
+        let setup =
+            format!("{} remote pods. Preset `canal`, dual stack, with larger pools.", times(PEERS) * PODS);
         figures::table(&format!("{POLICIES} {title}"), &setup);
     }
 }
@@ -71,7 +66,7 @@ impl State {
 /// Starts one node, and waits until it has written all routes and policies to the kernel.
 pub(crate) fn up(crowd: Crowd) -> State {
     let dual = ["--nodes", "1", "--pods", "0", "--family", "dual"];
-    let sets = ["--set", CROWD_POOLS, "--set", "attachment=routed", "--set", "policy=true"];
+    let sets = ["--set", CROWD_POOLS, "--preset", "canal"];
     let lab = Lab::up("bench-policies", &[&dual[..], &sets].concat());
     let peers = times(PEERS);
     lab.add_crowd(0..peers);
@@ -82,23 +77,21 @@ pub(crate) fn up(crowd: Crowd) -> State {
     let pods = (0..peers * PODS).map(pod);
     lab.write_entries(&pods.collect::<Vec<_>>());
     let policy = |number: usize| match crowd {
-        Crowd::Open | Crowd::Isolated => {
-            policies::entry(&format!("policy-{number}"), &app(number), Some(&role(number)))
-        }
+        Crowd::Isolated => policies::entry(&format!("policy-{number}"), &app(number), Some(&role(number))),
         Crowd::InTiers => sets::policy(number, &app(number), &role(number)),
     };
     if crowd == Crowd::InTiers {
         lab.write_entries(&sets::entries());
     }
     lab.write_entries(&(0..POLICIES).map(policy).collect::<Vec<_>>());
-    lab.wait_for_routes("n1", peers, PATIENCE);
+    lab.wait_for_routes("n1", peers, WAIT_TIMEOUT);
     lab.wait_until_healthy(&["n1"]);
     State { lab, crowd }
 }
 
 fn labels_of(number: usize, crowd: Crowd) -> String {
     match crowd {
-        Crowd::Open | Crowd::InTiers => role(number),
+        Crowd::InTiers => role(number),
         Crowd::Isolated => format!("{},{}", role(number), app(number)),
     }
 }
@@ -128,7 +121,7 @@ pub(crate) fn pods(state: &State) -> Vec<Container> {
                 container.call_with("ADD", &[("args", args)]).ok();
                 start.elapsed()
             });
-            let judged = until_judged(&mut kernel, start);
+            let judged = time_until_table_changes(&mut kernel, start);
             (judged, call.join().unwrap())
         })
     };
@@ -139,8 +132,8 @@ pub(crate) fn pods(state: &State) -> Vec<Container> {
 }
 
 /// Waits for a change to the policy table, and returns the time since `start`. Only the benchmark causes changes in this lab.
-pub(crate) fn until_judged(kernel: &mut Kernel, start: Instant) -> Duration {
-    let patience = PollTimeout::try_from(PATIENCE).unwrap();
+pub(crate) fn time_until_table_changes(kernel: &mut Kernel, start: Instant) -> Duration {
+    let patience = PollTimeout::try_from(WAIT_TIMEOUT).unwrap();
     loop {
         let mut fds: Vec<PollFd<'_>> =
             kernel.event_fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
@@ -170,7 +163,7 @@ pub(crate) fn remote_pods(state: &State) {
         let written = [pod_of_peer(number % times(PEERS), PODS + number / times(PEERS), Some(&labels))];
         let start = Instant::now();
         store.write_all(&written).expect("to write");
-        taken.push(until_judged(&mut kernel, start));
+        taken.push(time_until_table_changes(&mut kernel, start));
     }
     // Each pod adds two set entries: it has one address per family, and one policy of one identity matches it.
     let now = || members(&mut self::kernel(lab));
@@ -178,35 +171,23 @@ pub(crate) fn remote_pods(state: &State) {
     figures::spread("New remote pod, from the store to the kernel", taken, &NEW_POD_AIMS);
 }
 
-/// Measures the agent's memory, the time to read the whole policy table, and agent restarts while the kernel is already up to
-/// date.
-pub(crate) fn verification(state: &State) {
+/// Measures the agent's memory, and agent restarts while the kernel is already up to date.
+pub(crate) fn memory_and_restarts(state: &State) {
     let lab = state.lab();
     figures::memory("Resident memory", figures::resident_kib(lab.agent("n1")), 60.0);
-    let mut kernel = kernel(lab);
-    let mut rows = 0;
-    let read = |_| {
-        let start = Instant::now();
-        rows = kernel.read_policy().expect("to read").len();
-        start.elapsed()
-    };
-    let reads: Vec<Duration> = (0..READINGS).map(read).collect();
-    figures::spread(&format!("Read all {rows} entries from nftables"), reads, &[]);
-    let (mut starts, mut cpu, mut resident) = (Vec::new(), Vec::new(), 0);
-    for _ in 0..READINGS {
+    let mut starts = Vec::new();
+    for _ in 0..RESTARTS {
         lab.end_agent("n1", Signal::SIGKILL);
         let start = Instant::now();
         lab.start_agent("n1");
-        assert!(holds_within(PATIENCE, || lab.verb("n1", &["status"]).code == 0), "the agent is not healthy");
+        assert!(
+            holds_within(WAIT_TIMEOUT, || lab.verb("n1", &["status"]).code == 0),
+            "the agent is not healthy"
+        );
         starts.push(start.elapsed());
-        let pid = lab.agent("n1");
-        cpu.push(figures::cpu(pid));
-        resident = resident.max(figures::resident_kib(pid));
         lab.assert_in_sync("n1");
     }
     figures::spread("Restart: time until healthy", starts, &[(100, 1000.0)]);
-    figures::spread("Restart: CPU time", cpu, &[]);
-    figures::memory("Restart: resident memory", resident, 60.0);
 }
 
 pub(crate) fn kernel(lab: &Lab) -> Kernel {

@@ -19,10 +19,10 @@ use tartan_oracle::reference::{self, Cluster, Flow};
 use crate::stage::{Labels, Place, Stage};
 
 /// Unused addresses in the pod range, one for each family.
-const NOBODY: [&str; 2] = ["10.244.0.200", "fd00:10:244::c8"];
+const UNUSED_ADDRESSES: [&str; 2] = ["10.244.0.200", "fd00:10:244::c8"];
 /// For each family, the number of host bits in the real range that replaces a generated range of 1, 2, 4, 8 or 16 addresses.
 /// The widest range covers the pods of both nodes.
-const SPREADS: [[u8; 5]; 2] = [[0, 1, 2, 3, 9], [0, 1, 2, 3, 65]];
+const HOST_BITS: [[u8; 5]; 2] = [[0, 1, 2, 3, 9], [0, 1, 2, 3, 65]];
 /// Offset that is added to generated client ports, because listeners occupy the generated ports.
 const ABOVE_LISTENERS: u16 = 20_000;
 
@@ -214,9 +214,10 @@ impl<'a> Cast<'a> {
         let is_ipv6 = usize::from(family == Family::Ipv6);
         let known = (1..=20).filter(|at| drawn.contains(generate::address(family, *at)));
         let known = known.filter_map(|at| self.place(at)).next();
-        let at = known.map_or_else(|| NOBODY[is_ipv6].parse().unwrap(), |place| address(place, family));
+        let at =
+            known.map_or_else(|| UNUSED_ADDRESSES[is_ipv6].parse().unwrap(), |place| address(place, family));
         let most = [32, 128][is_ipv6];
-        let spread = SPREADS[is_ipv6][usize::from(most - drawn.length())];
+        let spread = HOST_BITS[is_ipv6][usize::from(most - drawn.length())];
         Cidr::containing(at, most - spread).unwrap()
     }
 

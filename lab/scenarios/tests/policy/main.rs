@@ -9,8 +9,8 @@
 )]
 
 mod cast;
-mod foretell;
 mod objects;
+mod predictions;
 mod random;
 mod stage;
 mod stories;

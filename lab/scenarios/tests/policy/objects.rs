@@ -10,11 +10,11 @@ use tartan_scenarios::{Lab, Run, figures};
 use tartan_store::{Sqlite, Store};
 
 /// Target time for an agent to learn of a change.
-const SOON: Duration = Duration::from_secs(1);
+const TARGET_DELAY: Duration = Duration::from_secs(1);
 /// Target time for an agent to learn of a change after a restart.
-const LATER: Duration = Duration::from_secs(10);
+const TARGET_DELAY_AFTER_RESTART: Duration = Duration::from_secs(10);
 /// Timeout after which a wait fails.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const ALL: &str = "\
 apiVersion: networking.k8s.io/v1
@@ -42,7 +42,7 @@ metadata: {name: robot}
 #[track_caller]
 fn wait_until(what: &str, promised: Duration, holds: impl FnMut() -> bool) {
     let start = Instant::now();
-    tartan_scenarios::wait_until(what, PATIENCE, holds);
+    tartan_scenarios::wait_until(what, WAIT_TIMEOUT, holds);
     figures::promised(what, start.elapsed(), promised);
 }
 
@@ -102,7 +102,7 @@ fn objects_are_applied_shown_and_deleted_in_every_store() {
             assert_eq!(lab.ask("n1", &["get", kind]), json!([]));
         }
         for node in ["n1", "n2"] {
-            wait_until("the policy is gone", SOON, || count(&lab, node, "policies") == 0);
+            wait_until("the policy is gone", TARGET_DELAY, || count(&lab, node, "policies") == 0);
         }
         let bad = ALL.replace("podSelector", "podSelectr");
         let run = apply(&lab, &bad);
@@ -111,7 +111,7 @@ fn objects_are_applied_shown_and_deleted_in_every_store() {
 }
 
 #[test]
-fn a_plan_tells_what_a_policy_would_change() {
+fn plan_shows_what_a_policy_would_change() {
     for policy in ["true", "false"] {
         let set = format!("policy={policy}");
         let lab = Lab::up("t-objects", &["--nodes", "1", "--pods", "1", "--preset", "canal", "--set", &set]);
@@ -134,13 +134,15 @@ fn a_plan_tells_what_a_policy_would_change() {
 }
 
 #[test]
-fn nodes_tell_each_other_of_their_pods() {
+fn nodes_publish_their_pods() {
     let lab = Lab::up("t-publish", &["--nodes", "2", "--pods", "1", "--preset", "canal", "--family", "dual"]);
     for node in ["n1", "n2"] {
-        wait_until("the other node's pod is known", SOON, || count(&lab, node, "remote_endpoints") == 1);
+        wait_until("the other node's pod is known", TARGET_DELAY, || {
+            count(&lab, node, "remote_endpoints") == 1
+        });
     }
     lab.lab(&["pod", "add", "web", "-n", "shop", "--node", "n1", "-l", "app=web"]).ok();
-    wait_until("the new pod is known", SOON, || count(&lab, "n2", "remote_endpoints") == 2);
+    wait_until("the new pod is known", TARGET_DELAY, || count(&lab, "n2", "remote_endpoints") == 2);
     assert_eq!(pods(&lab), ["default/p1", "default/p2", "shop/web"]);
     let told = published(&lab);
     let web = told.values().find(|(_, value)| value["pod"] == "shop/web").unwrap();
@@ -155,7 +157,9 @@ fn nodes_tell_each_other_of_their_pods() {
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         lab.end_agent("n1", signal);
         lab.start_healthy("n1");
-        wait_until("the other node's pod is known", LATER, || count(&lab, "n1", "remote_endpoints") == 1);
+        wait_until("the other node's pod is known", TARGET_DELAY_AFTER_RESTART, || {
+            count(&lab, "n1", "remote_endpoints") == 1
+        });
         assert_eq!(published(&lab), told);
     }
 
@@ -166,10 +170,12 @@ fn nodes_tell_each_other_of_their_pods() {
     let stale = format!("{}/gone/eth0", mine.rsplitn(3, '/').last().unwrap());
     let value = br#"{"pod":"default/gone","network":"default","addresses":["10.244.0.99"]}"#;
     store.put(&stale, value, tartan_store::Expect::Any, tartan_store::Durability::Crash).unwrap();
-    wait_until("the published pods are restored", SOON, || pods(&lab) == ["default/p1", "default/p2", "shop/web"]);
+    wait_until("the published pods are restored", TARGET_DELAY, || {
+        pods(&lab) == ["default/p1", "default/p2", "shop/web"]
+    });
 
     lab.lab(&["pod", "rm", "web", "-n", "shop"]).ok();
-    wait_until("the deleted pod is gone", SOON, || count(&lab, "n2", "remote_endpoints") == 1);
+    wait_until("the deleted pod is gone", TARGET_DELAY, || count(&lab, "n2", "remote_endpoints") == 1);
     assert_eq!(pods(&lab), ["default/p1", "default/p2"]);
 
     // Pods are also published without policy, because `tartan pods` and `tartan explain` need them.
@@ -182,13 +188,13 @@ fn nodes_tell_each_other_of_their_pods() {
 
     lab.verb("n1", &["node", "leave", "--force"]).ok();
     assert_eq!(pods(&lab), ["default/p2"]);
-    wait_until("the pods of a node that left are forgotten", SOON, || {
+    wait_until("the pods of a node that left are forgotten", TARGET_DELAY, || {
         count(&lab, "n2", "remote_endpoints") == 0
     });
 }
 
 #[test]
-fn labels_are_objects_and_go_with_the_pod() {
+fn labels_are_objects_and_are_deleted_with_the_pod() {
     let lab = Lab::up("t-labels", &["--nodes", "1", "--pods", "0", "--set", "policy=true"]);
     lab.lab(&["pod", "add", "web", "-n", "shop", "--node", "n1", "-l", "app=web"]).ok();
     assert_eq!(lab.ask("n1", &["get", "pods"]), json!([]));
@@ -217,20 +223,26 @@ fn labels_are_objects_and_go_with_the_pod() {
 }
 
 #[test]
-fn what_a_wiped_store_has_lost_stays_in_force_until_somebody_deletes_it() {
+fn objects_lost_in_a_store_wipe_stay_in_force_until_deleted() {
     let lab =
         Lab::up("t-policywipe", &["--nodes", "2", "--pods", "1", "--preset", "canal", "--store", "etcd"]);
     apply(&lab, ALL).ok();
     for node in ["n1", "n2"] {
-        wait_until("the other node's pod is known", LATER, || count(&lab, node, "remote_endpoints") == 1);
+        wait_until("the other node's pod is known", TARGET_DELAY_AFTER_RESTART, || {
+            count(&lab, node, "remote_endpoints") == 1
+        });
     }
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("the nodes have republished their pods", LATER, || lab.etcd_keys("endpoint/").len() == 2);
+    wait_until("the nodes have republished their pods", TARGET_DELAY_AFTER_RESTART, || {
+        lab.etcd_keys("endpoint/").len() == 2
+    });
     let reasons = |node: &str| lab.verb(node, &["status"]).stdout;
     for node in ["n1", "n2"] {
-        wait_until("the status lists the objects that the store has lost", LATER, || {
-            reasons(node).contains("1 NetworkPolicy, 1 Namespace, 1 Pod, 1 ServiceAccount")
-        });
+        wait_until(
+            "the status lists the objects that the store has lost",
+            TARGET_DELAY_AFTER_RESTART,
+            || reasons(node).contains("1 NetworkPolicy, 1 Namespace, 1 Pod, 1 ServiceAccount"),
+        );
         assert_eq!((count(&lab, node, "policies"), count(&lab, node, "remote_endpoints")), (1, 1));
     }
     assert_eq!(lab.etcd_keys("policy/"), [""; 0]);
@@ -239,7 +251,7 @@ fn what_a_wiped_store_has_lost_stays_in_force_until_somebody_deletes_it() {
         assert_eq!(lab.verb("n2", &["delete", kind, name]).code, 0);
         assert_eq!(lab.verb("n2", &["delete", "netpol", "shop/other"]).code, 1);
     }
-    wait_until("the policy is gone", SOON, || {
+    wait_until("the policy is gone", TARGET_DELAY, || {
         ["n1", "n2"].iter().all(|node| count(&lab, node, "policies") == 0)
     });
     let rest: Vec<&str> = ALL.split("---\n").skip(1).take(2).collect();

@@ -31,16 +31,16 @@ const FLOWS: usize = 500;
 const ANSWERED: [u8; 2] = [8, 13];
 
 #[test]
-fn packets_meet_what_the_reference_says_between_routed_pods() {
-    packets_meet_what_the_reference_says("routed", |set| !set.is_multiple_of(BRIDGED));
+fn routed_pods_match_the_reference_evaluator() {
+    assert_packets_match_the_reference("routed", |set| !set.is_multiple_of(BRIDGED));
 }
 
 #[test]
-fn packets_meet_what_the_reference_says_between_bridged_pods() {
-    packets_meet_what_the_reference_says("bridge", |set| set.is_multiple_of(BRIDGED));
+fn bridged_pods_match_the_reference_evaluator() {
+    assert_packets_match_the_reference("bridge", |set| set.is_multiple_of(BRIDGED));
 }
 
-fn packets_meet_what_the_reference_says(attachment: &str, is_meant: impl Fn(&u64) -> bool) {
+fn assert_packets_match_the_reference(attachment: &str, is_meant: impl Fn(&u64) -> bool) {
     let sets = env::var(SETS_VARIABLE).map_or(SETS, |text| text.parse().expect("a number of sets"));
     let mut stage = Stage::new(attachment);
     let mut wrong = Vec::new();

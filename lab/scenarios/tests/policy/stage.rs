@@ -24,7 +24,7 @@ use tartan_scenarios::policy_traffic::Listeners;
 pub(crate) use tartan_scenarios::policy_traffic::Place;
 
 /// Timeout for a request to an agent, including a wait until all agents have updated their kernels.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The lab's pod ranges. They also contain the nodes' tunnel addresses, so no test case expects a pod range to exclude a node.
 const PODS: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/56"];
 /// IPv6 prefix of the underlay. The lab itself assigns these addresses only if the nodes use an IPv6 underlay.
@@ -70,8 +70,8 @@ impl Stage {
             let label = format!("pod={pod}");
             lab.lab(&["pod", "add", pod, "-n", namespace, "--node", world::node_of(pod), "-l", &label]).ok();
         }
-        lead_ipv6_out(&lab);
-        lead_the_outside_in(&lab);
+        add_ipv6_uplinks(&lab);
+        route_pod_blocks_to_nodes(&lab);
         let places = places(&lab);
         let listeners = Listeners::at(&places);
         lab.wait_until_healthy(&NODES);
@@ -144,7 +144,8 @@ impl Stage {
     /// Sends a request to the agent of `node`, and returns the response.
     pub(crate) fn ask_at<T: DeserializeOwned>(&self, node: &str, request: &Request) -> T {
         let (lab, node) = (self.lab.name().parse().unwrap(), node.parse().unwrap());
-        agent::ask(&lab, &node, request, PATIENCE).unwrap_or_else(|error| panic!("{request:?}: {error:#}"))
+        agent::ask(&lab, &node, request, REQUEST_TIMEOUT)
+            .unwrap_or_else(|error| panic!("{request:?}: {error:#}"))
     }
 
     fn write(&self, objects: Vec<Object>) {
@@ -184,7 +185,7 @@ impl Labels {
 
 /// Gives the nodes, whose underlay is IPv4, an IPv6 address and default route so that they also reach the outside host over
 /// IPv6.
-fn lead_ipv6_out(lab: &Lab) {
+fn add_ipv6_uplinks(lab: &Lab) {
     let router = format!("{WIRE}ffff");
     in_wire(lab, &["address", "add", &format!("{router}/64"), "dev", "wire", "nodad"]);
     for (number, node) in (1..).zip(NODES) {
@@ -195,7 +196,7 @@ fn lead_ipv6_out(lab: &Lab) {
 }
 
 /// Adds routes on the lab's router that send each pod block to its node.
-fn lead_the_outside_in(lab: &Lab) {
+fn route_pod_blocks_to_nodes(lab: &Lab) {
     for row in lab.ask("n1", &["ipam"]).as_array().expect("a list") {
         let [block, node] = ["block", "node"].map(|key| row[key].as_str().expect("text"));
         let number = NODES.iter().position(|one| *one == node).expect("a known node") + 1;
@@ -225,7 +226,9 @@ fn places(lab: &Lab) -> Vec<Place> {
             addresses: [format!("172.30.0.{number}"), format!("{WIRE}{number}")]
                 .map(|at| at.parse().unwrap())
                 .to_vec(),
-            known_as: afar.map(|to| netns::run_in(netns.as_fd(), || source(to)).expect("to enter the namespace")).to_vec(),
+            known_as: afar
+                .map(|to| netns::run_in(netns.as_fd(), || source(to)).expect("to enter the namespace"))
+                .to_vec(),
             netns,
         });
     }

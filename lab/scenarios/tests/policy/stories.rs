@@ -7,21 +7,21 @@ use crate::stage::{Labels, Stage};
 use tartan_scenarios::policy_traffic::questions::{self, Call, Question};
 
 /// Name prefixes of the test cases for policy APIs other than Kubernetes NetworkPolicy.
-const OF_OTHERS: [&str; 3] = ["calico-", "cnp-", "istio-"];
+const OTHER_API_PREFIXES: [&str; 3] = ["calico-", "cnp-", "istio-"];
 
 #[test]
-fn stories_end_as_they_say_between_routed_pods() {
-    stories_end_as_they_say("routed", |_| true);
+fn policy_cases_pass_between_routed_pods() {
+    assert_cases_pass("routed", |_| true);
 }
 
 /// All policy APIs compile to the same kind of kernel rules, so the Kubernetes NetworkPolicy cases are enough here.
 #[test]
-fn stories_end_as_they_say_between_bridged_pods() {
-    let is_of_others = |case: &Case| OF_OTHERS.iter().any(|begin| case.name.starts_with(begin));
-    stories_end_as_they_say("bridge", |case| !is_of_others(case));
+fn policy_cases_pass_between_bridged_pods() {
+    let is_of_others = |case: &Case| OTHER_API_PREFIXES.iter().any(|begin| case.name.starts_with(begin));
+    assert_cases_pass("bridge", |case| !is_of_others(case));
 }
 
-fn stories_end_as_they_say(attachment: &str, is_told: impl Fn(&Case) -> bool) {
+fn assert_cases_pass(attachment: &str, is_told: impl Fn(&Case) -> bool) {
     let mut stage = Stage::new(attachment);
     let of = |family| cases::load(&|name| stage.range(family, name));
     let [ipv4, ipv6] = Family::ALL.map(of);
@@ -30,17 +30,17 @@ fn stories_end_as_they_say(attachment: &str, is_told: impl Fn(&Case) -> bool) {
     for (ipv4, ipv6) in ipv4.iter().zip(&ipv6).filter(|(case, _)| is_told(case)) {
         // A case that contains no addresses runs once for both families.
         if format!("{:?}", ipv4.steps) == format!("{:?}", ipv6.steps) {
-            wrong.extend(tell(&mut stage, ipv4, &Family::ALL));
+            wrong.extend(run_case(&mut stage, ipv4, &Family::ALL));
         } else {
-            wrong.extend(tell(&mut stage, ipv4, &[Family::Ipv4]));
-            wrong.extend(tell(&mut stage, ipv6, &[Family::Ipv6]));
+            wrong.extend(run_case(&mut stage, ipv4, &[Family::Ipv4]));
+            wrong.extend(run_case(&mut stage, ipv6, &[Family::Ipv6]));
         }
     }
     assert!(wrong.is_empty(), "{attachment}:\n{}", wrong.join("\n"));
 }
 
 /// Runs a test case, and returns its failed expectations. Restores the lab's initial state afterwards.
-fn tell(stage: &mut Stage, case: &Case, families: &[Family]) -> Vec<String> {
+fn run_case(stage: &mut Stage, case: &Case, families: &[Family]) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut labels = Labels::of_the_world();
     let mut due: Vec<&Expectation> = Vec::new();
@@ -97,7 +97,9 @@ impl Labels {
     fn change(&mut self, of: &Labelled, key: &str, value: Option<&str>) {
         let labels = match of {
             Labelled::Pod(name) => &mut self.pods.get_mut(name).expect("a pod").metadata.labels,
-            Labelled::Namespace(name) => &mut self.namespaces.get_mut(name).expect("a namespace").metadata.labels,
+            Labelled::Namespace(name) => {
+                &mut self.namespaces.get_mut(name).expect("a namespace").metadata.labels
+            }
         };
         let key = key.to_owned().try_into().unwrap();
         match value {

@@ -118,7 +118,9 @@ fn a_new_weave_network_sends_nothing_in_the_clear() {
 
     apply(&lab, "n1", &network_with(&lab, "encryption", "preferred".into()).unwrap()).ok();
     let warnings = || lab.status("n1")["warnings"].to_string();
-    wait_until("the unencrypted peer is reported", TIMEOUT, || warnings().contains("peer n2: traffic is not encrypted"));
+    wait_until("the unencrypted peer is reported", TIMEOUT, || {
+        warnings().contains("peer n2: traffic is not encrypted")
+    });
     on_lab(&lab, "fault clear");
     wait_until("traffic is encrypted again", TIMEOUT, || !warnings().contains("not encrypted"));
 
@@ -155,7 +157,7 @@ fn the_strictest_of_several_networks_decides() {
 }
 
 #[test]
-fn with_preferred_a_node_that_gets_another_password_goes_on_in_the_clear_and_is_named() {
+fn with_preferred_a_password_mismatch_falls_back_to_plaintext_and_is_reported() {
     let lab = up("--preset weave --store sqlite --nodes 2 --pods 1 --set encryption=preferred");
     let file = lab.file("n2", "password");
     fs::copy(lab.file("store", "password"), &file).unwrap();
@@ -164,7 +166,9 @@ fn with_preferred_a_node_that_gets_another_password_goes_on_in_the_clear_and_is_
     fs::write(&file, "another one").unwrap();
     for node in ["n1", "n2"] {
         let warnings = || lab.verb(node, &["status"]).stdout;
-        wait_until("the unencrypted peer is reported", TIMEOUT, || warnings().contains("traffic is not encrypted"));
+        wait_until("the unencrypted peer is reported", TIMEOUT, || {
+            warnings().contains("traffic is not encrypted")
+        });
     }
     assert!(lab.full_within(TIMEOUT).is_some());
 }

@@ -18,7 +18,7 @@ fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_proxy_that_asks_and_never_reads_costs_little_memory() {
+fn a_proxy_that_never_reads_responses_costs_little_memory() {
     let lab = up("--preset canal --nodes 1 --pods 0 --set serviceMesh=true");
     on_lab(&lab, "pod add web --node n1 -l tartan.dev/proxy=envoy");
     let address = SocketAddr::from_abstract_name("tartan-authz").unwrap();

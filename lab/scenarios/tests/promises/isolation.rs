@@ -16,16 +16,16 @@ const PORT: u16 = 6000;
 #[test]
 fn broadcast_and_multicast_in_a_segment_reach_only_those_who_allow_the_sender() {
     let lab = up("--preset weave --nodes 2 --pods 0 --family dual");
-    only_allowed_senders_are_heard(&lab, &["near@n1", "far@n2"], &["stranger@n1", "outsider@n2"]);
+    assert_only_allowed_senders_arrive(&lab, &["near@n1", "far@n2"], &["stranger@n1", "outsider@n2"]);
 }
 
 #[test]
 fn broadcast_and_multicast_on_a_bridge_reach_only_those_who_allow_the_sender() {
     let lab = up("--preset canal --nodes 1 --pods 0 --family dual --set attachment=bridge");
-    only_allowed_senders_are_heard(&lab, &["near@n1"], &["stranger@n1"]);
+    assert_only_allowed_senders_arrive(&lab, &["near@n1"], &["stranger@n1"]);
 }
 
-fn only_allowed_senders_are_heard(lab: &Lab, allowed: &[&str], denied: &[&str]) {
+fn assert_only_allowed_senders_arrive(lab: &Lab, allowed: &[&str], denied: &[&str]) {
     add_pods(lab, &[&["db@n1", "open@n1"], allowed, denied].concat());
     let pods = |placed: &[&str]| -> Vec<Pod> {
         placed.iter().map(|pod| Pod::of(lab, pod.split('@').next().unwrap())).collect()

@@ -52,7 +52,7 @@ const LABS: usize = 5;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn promises_hold_whatever_happens() {
+fn guarantees_hold_under_random_changes_and_faults() {
     let number = |name: &str| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let seeds: Vec<u64> = match (number("TARTAN_SEED"), number("TARTAN_PROMISE_SEEDS")) {
         (Some(seed), _) => vec![seed],

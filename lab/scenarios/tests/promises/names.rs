@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 use tartan_model::Family;
-use tartan_scenarios::lookups::{GLANCE, RESOLVER, RESOLVER_V6, Stub, only_names, server_address};
+use tartan_scenarios::lookups::{DENIED_TIMEOUT, RESOLVER, RESOLVER_V6, Stub, only_names, server_address};
 use tartan_scenarios::policies::add_pods;
 use tartan_scenarios::{Lab, inside};
 
@@ -32,7 +32,7 @@ impl Names {
         let network = network_with(lab, "trustedResolvers", json!([resolver])).unwrap();
         apply(lab, "n1", &format!("{network}\n---\n{}", only_names("named", &["*.allowed.test"]))).ok();
         let server = inside(&lab.netns("outside"), || UdpSocket::bind(("::", PORT))).unwrap();
-        server.set_read_timeout(Some(GLANCE)).unwrap();
+        server.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
         Names { client: lab.netns("default_named"), resolver, server, next: 0, has_leaked: false }
     }
 
@@ -42,7 +42,7 @@ impl Names {
         let (family, first) = (Family::of(self.resolver), self.next);
         self.next += 3;
         inside(&self.client, || {
-            let mut stub = Stub::udp(self.resolver, GLANCE);
+            let mut stub = Stub::udp(self.resolver, DENIED_TIMEOUT);
             let socket = UdpSocket::bind(("::", 0)).unwrap();
             for (number, (domain, mark)) in
                 (first..).zip([(None, DENIED), (Some("other"), DENIED), (Some("allowed"), ALLOWED)])

@@ -18,7 +18,7 @@ use tartan_scenarios::{Lab, inside, run_command, wait_until};
 use crate::TIMEOUT;
 
 /// Time allowed for a datagram to arrive. Datagrams that must arrive are resent until they do.
-const FLIGHT: Duration = Duration::from_millis(120);
+const DELIVERY_TIME: Duration = Duration::from_millis(120);
 const GROUP_IPV4: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 const GROUP_IPV6: Ipv6Addr = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, 0x1234);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
@@ -133,7 +133,7 @@ impl Server {
 
     /// Waits for datagrams in flight, and returns the payloads that have arrived.
     pub(crate) fn arrivals(&self) -> BTreeSet<String> {
-        sleep(FLIGHT);
+        sleep(DELIVERY_TIME);
         self.arrived()
     }
 

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use tartan_scenarios::Chance;
+use tartan_scenarios::SeededRng;
 
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 pub(crate) const RACK_ROUTERS: [&str; 2] = ["tor1", "tor2"];
@@ -80,7 +80,7 @@ pub(crate) enum Step {
 
 impl Plan {
     pub(crate) fn new(seed: u64) -> Plan {
-        let mut chance = Chance::new(seed);
+        let mut chance = SeededRng::new(seed);
         let mut setup = Setup::new(&mut chance);
         if seed % 10 == 9 {
             // NAT traversal needs an encrypted mesh that uses the sleeve.
@@ -106,7 +106,7 @@ impl Plan {
 }
 
 impl Setup {
-    fn new(chance: &mut Chance) -> Setup {
+    fn new(chance: &mut SeededRng) -> Setup {
         let preset = pick(chance, &["flannel", "canal", "calico", "weave", "weave"]);
         let is_segment = preset == "weave";
         Setup {
@@ -127,7 +127,7 @@ impl Setup {
 
     /// Returns a random step. The agent of `n1` is never left stopped and its disk is never filled, because every `apply` runs
     /// there.
-    fn any_step(&self, chance: &mut Chance, port: u16) -> Step {
+    fn any_step(&self, chance: &mut SeededRng, port: u16) -> Step {
         let other = pick(chance, &NODES[1..]);
         let plug = |node| if self.has_nat && node == "n3" { NAT } else { node };
         match chance.below(16) {
@@ -174,7 +174,7 @@ impl Step {
     }
 }
 
-fn any_paths(chance: &mut Chance, preset: &str) -> &'static str {
+fn any_paths(chance: &mut SeededRng, preset: &str) -> &'static str {
     match preset {
         "weave" => pick(chance, &["[vxlan, sleeve]", "[vxlan]", "[sleeve]"]),
         "calico" => pick(chance, &["[direct]", "[direct, vxlan]"]),
@@ -182,7 +182,7 @@ fn any_paths(chance: &mut Chance, preset: &str) -> &'static str {
     }
 }
 
-fn pick<T: Copy>(chance: &mut Chance, among: &[T]) -> T {
+fn pick<T: Copy>(chance: &mut SeededRng, among: &[T]) -> T {
     among[chance.below(among.len() as u64) as usize]
 }
 

@@ -19,7 +19,7 @@ use crate::services::Service;
 use crate::{TIMEOUT, apply, network_with, on_lab, with_file};
 
 /// Maximum time for nodes to detect a fault. A killed agent's lease lasts 15 s.
-const DETECTION: Duration = Duration::from_secs(17);
+const FAULT_DETECTION_TIME: Duration = Duration::from_secs(17);
 /// A port that no step closes, so that only the server's policy applies to it.
 const OPEN: u16 = 6000;
 /// The port that both ends of a flow use in the address reuse test.
@@ -129,12 +129,12 @@ impl Play {
     }
 
     fn check_reports(&mut self) {
-        let mut untruths = Vec::new();
+        let mut false_reports = Vec::new();
         holds_within(TIMEOUT, || {
-            untruths = self.reports().untruths(self.last_fault.is_some());
-            untruths.is_empty()
+            false_reports = self.reports().false_reports(self.last_fault.is_some());
+            false_reports.is_empty()
         });
-        untruths.iter().for_each(|untruth| self.violate("reports", untruth));
+        false_reports.iter().for_each(|false_report| self.violate("reports", false_report));
     }
 
     /// Changes one field of the network, and verifies the prediction of `plan --check`. Returns `None` if the network cannot be
@@ -142,7 +142,8 @@ impl Play {
     fn change_network(&mut self, key: &str, value: Value) -> Option<Run> {
         let network = network_with(&self.lab, key, value)?;
         let passes = || with_file(&self.lab, "n1", &["plan", "--check"], &network).code == 0;
-        let unsettled = self.last_fault.map(|at| DETECTION.saturating_sub(at.elapsed())).unwrap_or_default();
+        let unsettled =
+            self.last_fault.map(|at| FAULT_DETECTION_TIME.saturating_sub(at.elapsed())).unwrap_or_default();
         let is_safe = passes() && {
             thread::sleep(unsettled);
             passes()
@@ -440,7 +441,7 @@ fn named(run: &Run) -> Vec<&'static str> {
     NODES.into_iter().filter(|node| run.stderr.contains(&format!("node {node} did not confirm"))).collect()
 }
 
-fn calicos(kind: &str, name: &str, spec: &str) -> String {
+fn calico_object(kind: &str, name: &str, spec: &str) -> String {
     format!(
         "---\n{{apiVersion: projectcalico.org/v3, kind: {kind}, metadata: {{name: {name}}}, spec: {spec}}}\n"
     )
@@ -449,12 +450,12 @@ fn calicos(kind: &str, name: &str, spec: &str) -> String {
 fn closing(port: u16) -> String {
     let rule = format!("{{action: Deny, protocol: UDP, destination: {{ports: [{port}]}}}}");
     let spec = format!("{{order: 1, selector: \"app in {{'web', 'near', 'far'}}\", ingress: [{rule}]}}");
-    calicos("GlobalNetworkPolicy", &format!("close-{port}"), &spec)
+    calico_object("GlobalNetworkPolicy", &format!("close-{port}"), &spec)
 }
 
 /// Returns the lab's initial policies as YAML.
 fn policies(setup: &Setup) -> String {
-    let global = |name: &str, spec: &str| calicos("GlobalNetworkPolicy", name, spec);
+    let global = |name: &str, spec: &str| calico_object("GlobalNetworkPolicy", name, spec);
     let denied = "\"app in {'near', 'far'}\"";
     let mut text = match setup.denial {
         Denial::Ingress => only_from("db", &["web"]),
@@ -472,7 +473,7 @@ fn policies(setup: &Setup) -> String {
         "{order: 5000, selector: \"app in {'web', 'near', 'far'}\", ingress: [{action: Allow}]}",
     );
     for node in NODES.iter().filter(|_| setup.has_host_firewall) {
-        text += &calicos("HostEndpoint", node, &format!("{{node: {node}, interfaceName: '*'}}"));
+        text += &calico_object("HostEndpoint", node, &format!("{{node: {node}, interfaceName: '*'}}"));
     }
     text
 }

@@ -47,7 +47,7 @@ impl Reports<'_> {
     }
 
     /// Returns a description of every report that contradicts the observed connectivity.
-    pub(crate) fn untruths(&self, has_fault: bool) -> Vec<String> {
+    pub(crate) fn false_reports(&self, has_fault: bool) -> Vec<String> {
         let cut = self.cut_pairs();
         if cut.is_empty() && !has_fault {
             let unhealthy = |node: &&str| {
@@ -58,11 +58,11 @@ impl Reports<'_> {
             return NODES.iter().filter_map(unhealthy).collect();
         }
         cut.iter()
-            .filter_map(|pair| self.untruth(*pair).map(|it| format!("{pair:?} is cut, and {it}")))
+            .filter_map(|pair| self.false_report(*pair).map(|it| format!("{pair:?} is cut, and {it}")))
             .collect()
     }
 
-    fn untruth(&self, (node, server_node, address): Pair) -> Option<String> {
+    fn false_report(&self, (node, server_node, address): Pair) -> Option<String> {
         let status = self.lab.verb(node, &["status", "-o", "json"]);
         if status.code == NO_AGENT {
             return None;

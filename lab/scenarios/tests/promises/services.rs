@@ -11,7 +11,7 @@ use crate::packets::Pod;
 use crate::plan::NODES;
 
 const PORT: u16 = 6053;
-const ANSWER: Duration = Duration::from_millis(120);
+const DELIVERY_TIME: Duration = Duration::from_millis(120);
 
 /// A Service with one ClusterIP per family, backed by one pod.
 pub(crate) struct Service {
@@ -71,9 +71,9 @@ impl Service {
             let _ = socket.send_to(SECRET, SocketAddr::new(address, PORT));
             calls.push((format!("{node} to {address}"), socket));
         }
-        std::thread::sleep(ANSWER);
+        std::thread::sleep(DELIVERY_TIME);
         server.echo();
-        std::thread::sleep(ANSWER);
+        std::thread::sleep(DELIVERY_TIME);
         calls
             .into_iter()
             .filter(|(_, socket)| socket.recv(&mut [0; 64]).is_err())

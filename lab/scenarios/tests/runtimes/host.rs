@@ -23,7 +23,7 @@ fn docker_keeps_its_isolation(release: Release, attachment: &str) {
     let [n1, n2] = &site.hosts;
     internal_networks_stay_closed(n1, n2);
     containers_without_icc_stay_apart(n1);
-    strangers_are_not_routed(n1, n2);
+    host_does_not_route_for_other_machines(n1, n2);
 
     n1.run(&format!("docker run -d --stop-timeout 1 --name plain {SERVE}"));
     let outside = SocketAddr::new(n2.address(Family::Ipv4), 8080);
@@ -80,7 +80,7 @@ fn containers_without_icc_stay_apart(host: &Host) {
 
 /// The agent enabled forwarding before Docker started, so Docker did not set the FORWARD policy to DROP. The host must still
 /// not route for other machines.
-fn strangers_are_not_routed(router: &Host, stranger: &Host) {
+fn host_does_not_route_for_other_machines(router: &Host, stranger: &Host) {
     router.run(
         "ip netns add lan; ip link add lan0 type veth peer name eth0 netns lan; ip address add 198.51.100.1/24 dev lan0; \
          ip link set lan0 up; ip -n lan address add 198.51.100.2/24 dev eth0; ip -n lan link set eth0 up; \

@@ -2,12 +2,7 @@
 //! common network features work. The slower tests are in `cargo xtask soak`.
 //!
 //! `cargo xtask kernels` downloads the files that the virtual machines need. Without these files, the tests are skipped.
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "tests panic on failure"
-)]
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests panic on failure")]
 
 mod host;
 mod resolvers;
@@ -24,7 +19,7 @@ use tartan_scenarios::{lock, wait_until};
 use tartan_vm::{Cache, Machine, Release};
 
 /// Maximum time for a change to reach both machines.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAC: &str = "02:42:aa:bb:cc:01";
 
 #[test]
@@ -97,15 +92,17 @@ fn containers_have_their_network(release: Release, engine: Engine, attachment: &
     for address in &web {
         let web = SocketAddr::new(*address, 80);
         n2.assert_reaches(Some("far"), web, "web");
-        wait_until("the policy is enforced", PATIENCE, || n1.page(Some("near"), web).is_none());
+        wait_until("the policy is enforced", WAIT_TIMEOUT, || n1.page(Some("near"), web).is_none());
     }
     // The policy also applies to connections that reach the container through a published port.
     let published = SocketAddr::new(n1.address(Family::Ipv4), 8080);
-    wait_until("the port is blocked for the other machine", PATIENCE, || n2.page(None, published).is_none());
+    wait_until("the port is blocked for the other machine", WAIT_TIMEOUT, || {
+        n2.page(None, published).is_none()
+    });
     site.wait_until_healthy();
     for (host, names) in [(n1, "web near guest"), (n2, "far fixed")] {
         host.run(&format!("{engine} rm -f {names}"));
-        wait_until("the agent has no container", PATIENCE, || host.endpoints().is_empty());
+        wait_until("the agent has no container", WAIT_TIMEOUT, || host.endpoints().is_empty());
     }
     resolvers::containers_use_the_chosen_server(n1, n2);
 }
@@ -120,7 +117,7 @@ fn a_container_joins_and_leaves(host: &Host, other: &Host, engine: Engine) {
     other.assert_reaches(Some("far"), SocketAddr::new(address, 80), "guest");
     host.run(&format!("{engine} network disconnect tartan guest"));
     let is_gone = || host.endpoints().iter().all(|(name, _)| name != "guest");
-    wait_until("the agent has no endpoint for the container", PATIENCE, is_gone);
+    wait_until("the agent has no endpoint for the container", WAIT_TIMEOUT, is_gone);
 }
 
 /// Returns an unused IPv4 address from the host's own block.
@@ -148,7 +145,7 @@ fn names_follow_projects_and_health(n1: &Host, n2: &Host, engine: Engine) {
         ("blog-db.tartan", &other),
     ] {
         n1.assert_finds("api", name, expected);
-        wait_until(&format!("{name} has no other address"), PATIENCE, || {
+        wait_until(&format!("{name} has no other address"), WAIT_TIMEOUT, || {
             n1.run(&format!("{engine} exec api nslookup {name} || true")).matches("Name:").count()
                 == expected.len()
         });

@@ -10,7 +10,7 @@ use tartan_model::Protocol::Tcp;
 use tartan_scenarios::calls::{Load, call};
 use tartan_scenarios::figures::promised;
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::{Chance, Lab, Probe, holds_within, inside, run_command, wait_until};
+use tartan_scenarios::{Lab, Probe, SeededRng, holds_within, inside, run_command, wait_until};
 
 use crate::testbed::{
     NODES, ON_LINK, TIMEOUT, add_pools, add_web, condition, relabel, row, set_cable, up, wait_for_condition,
@@ -105,7 +105,7 @@ fn one_node_answers_after_cuts_have_healed() {
     let (lab, targets) = with_load_balancer("--preset canal");
     let (mut slowest, mut splits) = (Duration::ZERO, 0);
     for seed in 0..seeds {
-        let (mut chance, mut steps) = (Chance::new(seed), Vec::new());
+        let (mut chance, mut steps) = (SeededRng::new(seed), Vec::new());
         for _ in 0..2 + chance.below(3) {
             let first = chance.below(3) as usize;
             let [node, next, last] = [0, 1, 2].map(|offset| NODES[(first + offset) % 3]);
@@ -173,7 +173,9 @@ fn status_warns_if_nobody_or_two_hosts_answer() {
     relabel(&lab, "web2", "web");
     targets.iter().for_each(|target| wait_for_pods(&lab, "wire", *target, &["web2"]));
     lab.verb("n1", &["delete", "service", "web"]).ok();
-    wait_until("no node announces the addresses", TIMEOUT, || targets.iter().all(|it| holders(&lab, it.ip()).is_empty()));
+    wait_until("no node announces the addresses", TIMEOUT, || {
+        targets.iter().all(|it| holders(&lab, it.ip()).is_empty())
+    });
 }
 
 /// BIRD configuration of the nodes' gateway. The gateway routes each prefix to all nodes that announce it (ECMP).

@@ -10,7 +10,8 @@ use tartan_vm::test_on_each_release;
 
 use crate::encryption::{change_password, encrypt, end_without_loss};
 use crate::{
-    BEAT, PATIENCE, lab, peer, set_password_file, wait_for_encryption, wait_for_failover, wait_for_path,
+    PROBE_INTERVAL, WAIT_TIMEOUT, lab, peer, set_password_file, wait_for_encryption, wait_for_failover,
+    wait_for_path,
 };
 
 /// Maximum time for the virtual machines of one test.
@@ -21,7 +22,7 @@ const KILLS: usize = 5;
 const NO_ESP: &str = "add table inet other; add chain inet other in { type filter hook prerouting priority -300; }; \
     add rule inet other in meta l4proto esp drop";
 /// Maximum time until a path that has failed several times is used again. Such a path must first carry probes for up to 64 s.
-const RETURN: Duration = Duration::from_secs(120);
+const PATH_RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
@@ -64,7 +65,7 @@ fn inside_a_virtual_machine() {
     for node in NODES {
         lab.on_node(node, &["nft", NO_ESP]);
         wait_for_failover(&lab, NODES, "sleeve");
-        assert!(lab.full_within(PATIENCE).is_some());
+        assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     }
     let status = lab.status("n1");
     assert!(status["warnings"].to_string().contains("let IP protocol 50 (ESP) pass"), "{status}");
@@ -77,17 +78,21 @@ fn inside_a_virtual_machine() {
         lab.on_node(node, &["nft", "delete table inet other"]);
     }
     // In a capture, encrypted probes look like the pods' packets. So check the kernels' routes to see which path is in use.
-    wait_until("both kernels route by VXLAN again", RETURN, || {
+    wait_until("both kernels route by VXLAN again", PATH_RECOVERY_TIMEOUT, || {
         let mut ends = NODES.into_iter().zip(&remote_pods);
         ends.all(|(node, pod)| lab.on_node(node, &["ip", "route", "get", pod]).contains("dev tartan.1 "))
     });
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     let peers = || [peer(&lab, "n1", "n2"), peer(&lab, "n2", "n1")];
-    wait_until("both agents report VXLAN", PATIENCE, || peers().iter().all(|peer| peer["path"] == "vxlan"));
+    wait_until("both agents report VXLAN", WAIT_TIMEOUT, || {
+        peers().iter().all(|peer| peer["path"] == "vxlan")
+    });
     step("IPsec carries packets again");
-    let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT);
+    let streams = Probes::between_all(&lab, &["p1", "p2"], PROBE_INTERVAL);
     encrypt(&lab, "off");
-    wait_until("packets are unencrypted", PATIENCE, || peers().iter().all(|peer| peer["sealed"] == false));
+    wait_until("packets are unencrypted", WAIT_TIMEOUT, || {
+        peers().iter().all(|peer| peer["sealed"] == false)
+    });
     end_without_loss(streams);
     lab.assert_full(2, &[]);
     step("encryption is off");
@@ -113,8 +118,8 @@ fn passwords_change_while_no_agent_runs() {
     wait_for_encryption(&lab, &NODES);
     wait_for_path(&lab, NODES, "vxlan");
     let has_keys = || lab.on_node("n1", &["ip", "xfrm", "state", "list", "nokeys"]).contains("rfc4106");
-    wait_until("IPsec has keys", PATIENCE, has_keys);
-    assert!(lab.full_within(PATIENCE).is_some());
+    wait_until("IPsec has keys", WAIT_TIMEOUT, has_keys);
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
 
     // If the password is unchanged, the IPsec keys survive after both agents stop. The peer's agent stays down, like a node
     // that was locked out.
@@ -126,7 +131,7 @@ fn passwords_change_while_no_agent_runs() {
     lab.end_agent("n1", Signal::SIGTERM);
     std::fs::write(lab.file("n1", "password"), "second\n").unwrap();
     lab.start_agent("n1");
-    wait_until("the keys of the first password are gone", PATIENCE * 2, || {
+    wait_until("the keys of the first password are gone", WAIT_TIMEOUT * 2, || {
         std::thread::sleep(Duration::from_secs(1));
         !has_keys()
     });
@@ -144,9 +149,9 @@ fn passwords_change_while_no_agent_runs() {
     std::fs::write(lab.file("n1", "password"), "first\n").unwrap();
     NODES.iter().for_each(|node| lab.start_agent(node));
     // The agents first agree on keys, and then find that IPsec loses packets.
-    assert!(lab.full_within(PATIENCE * 2).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT * 2).is_some());
     wait_for_encryption(&lab, &NODES);
-    wait_until("packets take the sleeve", PATIENCE, || peer(&lab, "n1", "n2")["path"] == "sleeve");
-    assert!(lab.full_within(PATIENCE).is_some());
+    wait_until("packets take the sleeve", WAIT_TIMEOUT, || peer(&lab, "n1", "n2")["path"] == "sleeve");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     lab.down();
 }

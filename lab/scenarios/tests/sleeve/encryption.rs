@@ -17,8 +17,8 @@ use tartan_scenarios::{Lab, Place, Probes, Wire, figures, inside, run, wait_unti
 use crate::flood::{STRANGERS, begin_handshakes};
 use crate::transfer::Transfer;
 use crate::{
-    BEAT, GOES_ON, PATIENCE, QUIET, fault, lab, peer, remove_fault, set, set_password_file,
-    wait_for_encryption,
+    MAX_TRANSFER_STALL, PROBE_INTERVAL, QUIET, WAIT_TIMEOUT, fault, lab, peer, remove_fault, set,
+    set_password_file, wait_for_encryption,
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -27,9 +27,9 @@ const PODS: [&str; 3] = ["p1", "p2", "p3"];
 const KILLS: usize = 6;
 const MORE_KILLS: &str = "TARTAN_ENCRYPTED_KILLS";
 /// How long the test blocks the sleeve. Agents notice the fault after one second.
-const SHUT: Duration = Duration::from_secs(2);
+const SLEEVE_BLOCK_TIME: Duration = Duration::from_secs(2);
 /// Delay before the test retries `tartan mesh rotate` if the nodes were not ready.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The sleeve's UDP port.
 pub(crate) const PORT: u16 = 8473;
 
@@ -55,7 +55,7 @@ fn nothing_is_readable_while_keys_change_and_agents_die() {
 
     NODES.iter().for_each(|node| set_password_file(&lab, node, "first\n"));
     lab.wait_until_healthy(&NODES);
-    let streams = Probes::between_all(&lab, &PODS, BEAT);
+    let streams = Probes::between_all(&lab, &PODS, PROBE_INTERVAL);
     encrypt(&lab, "preferred");
     wait_for_encryption(&lab, &NODES);
     encrypt(&lab, "required");
@@ -64,7 +64,7 @@ fn nothing_is_readable_while_keys_change_and_agents_die() {
     let wire = Wire::listen(&lab, 3);
     lab.assert_full(3, &[]);
     lose_packets(&lab);
-    let streams = Probes::between_all(&lab, &PODS, BEAT);
+    let streams = Probes::between_all(&lab, &PODS, PROBE_INTERVAL);
     change_password(&lab, &NODES);
     end_without_loss(streams);
     let kills = std::env::var(MORE_KILLS).map_or(KILLS, |number| number.parse().unwrap());
@@ -74,21 +74,21 @@ fn nothing_is_readable_while_keys_change_and_agents_die() {
         lab.start_agent(node);
     }
     wait_for_encryption(&lab, &NODES);
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     let heard = wire.end();
     assert!(heard.frames > 1000 && heard.secrets == 0, "{heard:?}");
 
-    let streams = Probes::between_all(&lab, &PODS, BEAT);
+    let streams = Probes::between_all(&lab, &PODS, PROBE_INTERVAL);
     // Nodes that still require encryption refuse unencrypted packets, so the other nodes keep encrypting traffic to them.
     encrypt(&lab, "off");
-    wait_until("packets are unencrypted again", PATIENCE, || peer(&lab, "n1", "n2")["sealed"] == false);
+    wait_until("packets are unencrypted again", WAIT_TIMEOUT, || peer(&lab, "n1", "n2")["sealed"] == false);
     end_without_loss(streams);
 }
 
 /// Stops the probe streams and asserts that no packet was lost. Waits briefly first, to catch losses just after a change.
 #[track_caller]
 pub(crate) fn end_without_loss(streams: Probes) {
-    thread::sleep(BEAT * 50);
+    thread::sleep(PROBE_INTERVAL * 50);
     streams.assert_none_lost(10);
 }
 
@@ -99,27 +99,31 @@ fn lose_packets(lab: &Lab) {
     let (of_size, of_sleeve) = ("mtu n1 n2 1300", format!("one-way-udp {PORT} n2 n1"));
     for loss in of_vxlan {
         fault(lab, loss);
-        assert!(lab.full_within(PATIENCE).is_some());
+        assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     }
     let transfer = Transfer::start(&Place::pod(lab, "p1"), &Place::pod(lab, "p2"));
     thread::sleep(QUIET);
     fault(lab, of_size);
     transfer.wait_until_flowing();
-    wait_until("the sleeve has found the path MTU", PATIENCE, || {
+    wait_until("the sleeve has found the path MTU", WAIT_TIMEOUT, || {
         peer(lab, "n1", "n2")["mtu"].as_u64().is_some_and(|mtu| mtu < 1300)
     });
-    figures::promised("MTU shrinks without ICMP: an encrypted transfer stands", transfer.finish(), GOES_ON);
-    assert!(lab.full_within(PATIENCE).is_some());
+    figures::promised(
+        "MTU shrinks without ICMP: an encrypted transfer stands",
+        transfer.finish(),
+        MAX_TRANSFER_STALL,
+    );
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     fault(lab, &of_sleeve);
     // On kernels without IPsec, no path is left now. Packets must still not be sent unencrypted.
-    lab.full_within(SHUT);
+    lab.full_within(SLEEVE_BLOCK_TIME);
     for loss in of_vxlan.into_iter().chain([of_size, of_sleeve.as_str()]) {
         remove_fault(lab, loss);
     }
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     // No fault is left, so this only waits until every agent is healthy and has all peers up.
     lab.lab(&["fault", "clear"]).ok();
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
 }
 
 /// Rotates the mesh password with the same commands as a user, while the agents keep running.
@@ -133,10 +137,10 @@ pub(crate) fn change_password(lab: &Lab, nodes: &[&str]) {
     for step in ["uses the next password", "has forgotten the previous one"] {
         for node in nodes {
             // Retry, because agents read the file only once a second and rate-limit handshakes for each address.
-            wait_until(&format!("{node} {step}"), PATIENCE, || {
+            wait_until(&format!("{node} {step}"), WAIT_TIMEOUT, || {
                 let is_done = lab.verb(node, &["mesh", "rotate"]).code == 0;
                 if !is_done {
-                    thread::sleep(AGAIN);
+                    thread::sleep(RETRY_DELAY);
                 }
                 is_done
             });
@@ -150,9 +154,9 @@ fn a_node_behind_nat_is_reached_by_the_sleeve() {
     let lab = lab(&["--nodes", "3", "--pods", "1", "--set", "paths=[sleeve]"]);
     lab.put_behind_nat("n3", "172.30.9.9");
     lab.configure("n3", "public_address = \"172.30.9.9\"");
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     let wire = listen_to_encrypted(&lab);
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     let heard = wire.end();
     assert!(heard.frames > 100 && heard.secrets == 0, "{heard:?}");
     let row = peer(&lab, "n1", "n3");
@@ -160,19 +164,21 @@ fn a_node_behind_nat_is_reached_by_the_sleeve() {
 }
 
 #[test]
-fn strangers_get_nothing() {
+fn unauthenticated_senders_are_rejected() {
     let lab = lab(&["--nodes", "3", "--pods", "1", "--set", "paths=[sleeve]"]);
     for (node, password) in NODES.iter().zip(["ours\n", "ours\n", "another\n"]) {
         set_password_file(&lab, node, password);
     }
     lab.configure("n1", &format!("metrics_listen = \"unix:{}\"", lab.file("n1", "metrics.sock").display()));
     encrypt(&lab, "required");
-    wait_until("n1 and n2 encrypt their traffic", PATIENCE, || peer(&lab, "n1", "n2")["sealed"] == true);
+    wait_until("n1 and n2 encrypt their traffic", WAIT_TIMEOUT, || peer(&lab, "n1", "n2")["sealed"] == true);
     let why = || peer(&lab, "n1", "n3")["blocked"].to_string();
-    wait_until("n1 reports the wrong password of n3", PATIENCE, || why().contains("wrong password"));
+    wait_until("n1 reports the wrong password of n3", WAIT_TIMEOUT, || why().contains("wrong password"));
     lab.assert_cut(&[("p1", "p3"), ("p2", "p3")], &[]);
     let warnings = || lab.status("n1")["warnings"].to_string();
-    wait_until("the status of n1 names the cause", PATIENCE, || warnings().contains("n3: wrong password"));
+    wait_until("the status of n1 names the cause", WAIT_TIMEOUT, || {
+        warnings().contains("n3: wrong password")
+    });
 
     let before = figures::resident_kib(lab.agent("n1"));
     let dropped =
@@ -182,17 +188,19 @@ fn strangers_get_nothing() {
     send_garbage(&lab);
     begin_handshakes(&lab);
     for reason in ["replayed", "malformed", "stranger"] {
-        wait_until(&format!("frames are counted as {reason}"), PATIENCE, || dropped(reason) > 0.0);
+        wait_until(&format!("frames are counted as {reason}"), WAIT_TIMEOUT, || dropped(reason) > 0.0);
     }
     assert!(receiver.recv(&mut [0; 8]).is_err(), "a forged packet must not reach a pod");
     let handshakes =
         |outcome: &str| metric(&lab, &format!("sleeve_handshakes_total{{outcome=\"{outcome}\"}}"));
     for outcome in ["malformed", "wrong-password"] {
-        wait_until(&format!("handshakes are counted as {outcome}"), PATIENCE, || handshakes(outcome) > 0.0);
+        wait_until(&format!("handshakes are counted as {outcome}"), WAIT_TIMEOUT, || {
+            handshakes(outcome) > 0.0
+        });
     }
     let all = f64::from(STRANGERS);
-    wait_until("all unauthenticated clients are counted", PATIENCE, || handshakes("cookie") >= all);
-    wait_until("most handshakes are dropped", PATIENCE, || handshakes("dropped") > all / 2.0);
+    wait_until("all unauthenticated clients are counted", WAIT_TIMEOUT, || handshakes("cookie") >= all);
+    wait_until("most handshakes are dropped", WAIT_TIMEOUT, || handshakes("dropped") > all / 2.0);
     let grown = figures::resident_kib(lab.agent("n1")).saturating_sub(before);
     assert!(grown < 8 << 10, "{grown} KiB more");
     lab.assert_cut(&[("p1", "p3"), ("p2", "p3")], &[]);
@@ -208,10 +216,10 @@ fn replay(lab: &Lab) {
     let netns = netns::open(&lab.netns("n2")).unwrap();
     let wire = PacketSocket::open_in(netns.as_fd(), &"eth0".parse().unwrap()).unwrap();
     lab.assert_cut(&[("p1", "p3"), ("p2", "p3")], &[]);
-    let (mut sent, end) = (0, Instant::now() + PATIENCE);
+    let (mut sent, end) = (0, Instant::now() + WAIT_TIMEOUT);
     // The agents keep sending, so there are always frames to capture.
     while sent < 20 && Instant::now() < end {
-        let Some(mut frame) = wire.receive(PATIENCE).unwrap() else { break };
+        let Some(mut frame) = wire.receive(WAIT_TIMEOUT).unwrap() else { break };
         // Match IPv4 without options that carries UDP to the sleeve's port.
         let is_of_sleeve = frame.get(23) == Some(&17) && frame.get(36..38) == Some(&PORT.to_be_bytes());
         if is_of_sleeve && frame.get(26..34) == Some(&ends) {

@@ -17,12 +17,12 @@ use crate::encryption::PORT;
 
 /// Number of unauthenticated clients. Each has its own address.
 pub(crate) const STRANGERS: u32 = 10_000;
-/// Number of clients in one batch. Batches start at least `PACE` apart, because an agent reads 1,000 datagrams per 100 ms and
+/// Number of clients in one batch. Batches start at least `BATCH_INTERVAL` apart, because an agent reads 1,000 datagrams per 100 ms and
 /// each client sends two.
-const TOGETHER: usize = 100;
-const PACE: Duration = Duration::from_millis(25);
+const BATCH_SIZE: usize = 100;
+const BATCH_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a client waits for an answer. It tries up to `TRIES` times.
-const PATIENCE: Duration = Duration::from_millis(200);
+const COOKIE_TIMEOUT: Duration = Duration::from_millis(200);
 const TRIES: usize = 50;
 /// Position of the handshake ID in a datagram. `COOKIE` is the length of a cookie in bytes.
 const ID: Range<usize> = 3..11;
@@ -34,12 +34,12 @@ pub(crate) fn begin_handshakes(lab: &Lab) {
     let to = SocketAddr::new(Place::node(lab, "n1").address, PORT);
     let (call, place) = call(lab, to);
     let strangers: Vec<u32> = (0..STRANGERS).collect();
-    for some in strangers.chunks(TOGETHER) {
-        let next = Instant::now() + PACE;
+    for some in strangers.chunks(BATCH_SIZE) {
+        let next = Instant::now() + BATCH_INTERVAL;
         let begin = |stranger: &u32| {
             let socket = UdpSocket::bind((outside_address(*stranger), 0)).unwrap();
             socket.connect(to).unwrap();
-            socket.set_read_timeout(Some(PATIENCE)).unwrap();
+            socket.set_read_timeout(Some(COOKIE_TIMEOUT)).unwrap();
             let mut call = call.clone();
             call[ID].copy_from_slice(&u64::from(*stranger).to_be_bytes());
             socket.send(&call).unwrap();

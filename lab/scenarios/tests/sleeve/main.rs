@@ -25,14 +25,14 @@ use serde_json::Value;
 use tartan_scenarios::{Lab, Probe, wait_until};
 
 /// Maximum time to wait for a change whose duration the test does not measure.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that a transfer may stall when the MTU shrinks.
-const GOES_ON: Duration = Duration::from_secs(4);
+const MAX_TRANSFER_STALL: Duration = Duration::from_secs(4);
 /// Time without queries to the agents before a test starts to drop large packets. A query triggers full-sized probes, which
 /// would find the fault early.
 const QUIET: Duration = Duration::from_secs(3);
 /// Interval between the packets of a probe stream.
-const BEAT: Duration = Duration::from_millis(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 fn lab(args: &[&str]) -> Lab {
     Lab::up("t-sleeve", args)
@@ -63,7 +63,7 @@ fn set(lab: &Lab, key: &str, value: Value) {
 /// Waits until both nodes report that they reach each other over `path`.
 #[track_caller]
 fn wait_for_path(lab: &Lab, [one, other]: [&str; 2], path: &str) {
-    wait_until(&format!("{one} and {other} use the path {path}"), PATIENCE, || {
+    wait_until(&format!("{one} and {other} use the path {path}"), WAIT_TIMEOUT, || {
         [peer(lab, one, other), peer(lab, other, one)].iter().all(|peer| peer["path"] == path)
     });
 }
@@ -71,14 +71,14 @@ fn wait_for_path(lab: &Lab, [one, other]: [&str; 2], path: &str) {
 /// Waits until all pods reach each other again, and then until two nodes report this path.
 #[track_caller]
 fn wait_for_failover(lab: &Lab, nodes: [&str; 2], path: &str) {
-    assert!(lab.full_within(PATIENCE).is_some(), "{nodes:?} do not fail over to the path {path}");
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "{nodes:?} do not fail over to the path {path}");
     wait_for_path(lab, nodes, path);
 }
 
 /// Waits until each of the nodes encrypts its traffic to all its peers.
 #[track_caller]
 fn wait_for_encryption(lab: &Lab, nodes: &[&str]) {
-    wait_until("all packets between nodes are encrypted", PATIENCE, || {
+    wait_until("all packets between nodes are encrypted", WAIT_TIMEOUT, || {
         nodes.iter().all(|node| {
             let peers = lab.ask(node, &["peers"]);
             peers.as_array().unwrap().iter().all(|peer| peer["sealed"] == true)
@@ -88,7 +88,11 @@ fn wait_for_encryption(lab: &Lab, nodes: &[&str]) {
 
 /// Starts a stream of UDP datagrams from pod `from` to pod `to`, which answers each datagram.
 fn probe(lab: &Lab, from: &str, to: &str) -> Probe {
-    Probe::start(&lab.netns(&format!("default_{from}")), lab.addresses(&format!("default/{to}"))[0], BEAT)
+    Probe::start(
+        &lab.netns(&format!("default_{from}")),
+        lab.addresses(&format!("default/{to}"))[0],
+        PROBE_INTERVAL,
+    )
 }
 
 /// Writes a node's password file, and configures the node's agent to use it.

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tartan_scenarios::{Lab, Probes, Wire, inside, wait_until};
 
 use crate::encryption::end_without_loss;
-use crate::{BEAT, PATIENCE, lab, peer, set, set_password_file, wait_for_encryption};
+use crate::{PROBE_INTERVAL, WAIT_TIMEOUT, lab, peer, set, set_password_file, wait_for_encryption};
 
 const NODES: [&str; 2] = ["n1", "n2"];
 /// How long after a node's removal its peers may still accept its packets.
@@ -28,7 +28,7 @@ fn stored(lab: &Lab, key: &str) -> Value {
 
 #[track_caller]
 fn wait_for_condition(lab: &Lab, node: &str, code: &str, is_present: bool) {
-    wait_until(&format!("{node} reports {code}: {is_present}"), PATIENCE, || {
+    wait_until(&format!("{node} reports {code}: {is_present}"), WAIT_TIMEOUT, || {
         lab.status(node)["conditions"].as_array().unwrap().iter().any(|it| it["code"] == code) == is_present
     });
 }
@@ -63,11 +63,11 @@ pub(crate) fn assert_removal_revokes(lab: &Lab, silence: impl FnOnce()) {
     let address = lab.addresses("default/p1")[0];
     let server = inside(&lab.netns("default_p1"), || UdpSocket::bind((address, 7000))).unwrap();
     let client = inside(&lab.netns("default_p2"), || UdpSocket::bind("0.0.0.0:0")).unwrap();
-    server.set_read_timeout(Some(BEAT * 10)).unwrap();
+    server.set_read_timeout(Some(PROBE_INTERVAL * 10)).unwrap();
     let arrives = || client.send_to(b"x", (address, 7000)).is_ok() && server.recv(&mut [0; 8]).is_ok();
     silence();
-    wait_until("packets arrive before the removal", PATIENCE, arrives);
-    wait_until("n2 is removed", PATIENCE * 2, || {
+    wait_until("packets arrive before the removal", WAIT_TIMEOUT, arrives);
+    wait_until("n2 is removed", WAIT_TIMEOUT * 2, || {
         sleep(Duration::from_millis(500));
         lab.verb("n1", &["node", "leave", "n2", "--yes"]).code == 0
     });
@@ -87,8 +87,8 @@ fn a_new_network_encrypts_without_a_password_and_switches_to_one_without_loss() 
     NODES.iter().for_each(|node| set_password_file(&lab, node, "first\n"));
     wait_for_encryption(&lab, &NODES);
     wait_for_condition(&lab, "n1", "PasswordUnused", true);
-    assert!(lab.full_within(PATIENCE).is_some());
-    let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT);
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
+    let streams = Probes::between_all(&lab, &["p1", "p2"], PROBE_INTERVAL);
     for mode in ["password", "nodeKeys", "password"] {
         set(&lab, "authentication", mode.into());
     }
@@ -138,7 +138,7 @@ fn a_key_that_two_nodes_publish_gets_no_session() {
     lab.end_agent("n2", Signal::SIGTERM);
     fs::remove_file(copy).unwrap();
     lab.start_agent("n2");
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn a_kernel_without_wireguard_uses_the_sleeve_and_says_so() {
     wait_for_condition(&lab, "n1", "WireGuardUnavailable", false);
     set(&lab, "paths", serde_json::json!(["wireguard"]));
     wait_for_condition(&lab, "n1", "WireGuardUnavailable", true);
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     let row = peer(&lab, "n1", "n2");
     assert_eq!([&row["path"], &row["blocked"][0]["code"]], ["sleeve", "NoWireGuard"]);
     assert_eq!(lab.apply("default", "{paths: [wireguard]}").code, 2, "without encryption");

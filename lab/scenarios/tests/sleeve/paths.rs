@@ -9,18 +9,18 @@ use tartan_scenarios::{Capture, Lab, Place, figures, lock, wait_until};
 use crate::encryption::listen_to_encrypted;
 use crate::transfer::Transfer;
 use crate::{
-    BEAT, GOES_ON, PATIENCE, QUIET, fault, lab, peer, probe, remove_fault, set, wait_for_failover,
-    wait_for_path,
+    MAX_TRANSFER_STALL, PROBE_INTERVAL, QUIET, WAIT_TIMEOUT, fault, lab, peer, probe, remove_fault, set,
+    wait_for_failover, wait_for_path,
 };
 
-/// Maximum duration of packet loss when VXLAN is blocked. `RESTARTED` is the same limit for a killed agent. No other tests run
+/// Maximum duration of packet loss when VXLAN is blocked. `MAX_RESTART_GAP` is the same limit for a killed agent. No other tests run
 /// at the same time (`alone` in Cargo.toml), so the limits measure only the agents.
-const LEFT: Duration = Duration::from_secs(3);
-const RESTARTED: Duration = Duration::from_millis(500);
+const MAX_FAILOVER_GAP: Duration = Duration::from_secs(3);
+const MAX_RESTART_GAP: Duration = Duration::from_millis(500);
 /// Maximum duration of packet loss when an agent restarts with encryption on. The new agent must first derive a key from the
 /// password and negotiate session keys with each peer. This limit allows for slow CI machines; `cargo xtask soak` asserts
-/// [`RESTARTED`] for this case too.
-const RESTARTED_WITH_KEYS: Duration = Duration::from_secs(2);
+/// [`MAX_RESTART_GAP`] for this case too.
+const MAX_ENCRYPTED_RESTART_GAP: Duration = Duration::from_secs(2);
 /// Maximum time without data on a connection that is opened after the MTU has shrunk.
 const NEW_CONNECTION_LIMIT: Duration = Duration::from_secs(6);
 /// A capture filter for a [`probe`]'s datagrams in VXLAN: the inner frame has IPv4, UDP and the destination port 80. That frame
@@ -37,7 +37,7 @@ const NETWORKS: [[&str; 3]; 6] = [
 ];
 /// Number of entries of `NETWORKS` that are tested by default. `cargo xtask soak` sets the environment variable `MORE_NETWORKS`
 /// to test all of them.
-const TRIED: usize = 2;
+const DEFAULT_NETWORK_COUNT: usize = 2;
 const MORE_NETWORKS: &str = "TARTAN_SLEEVE_NETWORKS";
 
 #[test]
@@ -51,9 +51,9 @@ fn a_peer_is_reached_by_the_sleeve_while_vxlan_loses_packets() {
     wait_for_failover(&lab, ["n1", "n2"], "sleeve");
     lab.assert_full(3, &["--family", "ipv4"]);
     lab.assert_full(3, &["--family", "ipv6"]);
-    let gap = stream.finish().longest_gap(BEAT);
+    let gap = stream.finish().longest_gap(PROBE_INTERVAL);
     figures::row("VXLAN is blocked: sleeve after", &format!("{:.1} s", gap.as_secs_f64()), "3 s");
-    assert!(gap < LEFT, "{gap:?}");
+    assert!(gap < MAX_FAILOVER_GAP, "{gap:?}");
     assert_eq!(peer(&lab, "n1", "n2")["blocked"][0]["code"], "PathNotAnswering");
     assert_eq!(peer(&lab, "n1", "n3")["path"], "vxlan", "other peers keep their path");
     heals_without_a_loss(&lab, "block-udp 8472 n1 n2");
@@ -70,13 +70,13 @@ fn a_peer_is_reached_by_the_sleeve_while_vxlan_loses_packets() {
     fault(&lab, "mtu n1 n2 1300");
     transfer.wait_until_flowing();
     wait_for_path(&lab, ["n1", "n2"], "sleeve");
-    wait_until("the sleeve has found the path MTU", PATIENCE, || {
+    wait_until("the sleeve has found the path MTU", WAIT_TIMEOUT, || {
         peer(&lab, "n1", "n2")["mtu"].as_u64().is_some_and(|mtu| mtu < 1300)
     });
     let gap = transfer.finish();
     let stood = format!("{:.1} s", gap.as_secs_f64());
     figures::row("MTU shrinks without ICMP: a transfer stands", &stood, "4 s");
-    assert!(gap < GOES_ON, "{gap:?}");
+    assert!(gap < MAX_TRANSFER_STALL, "{gap:?}");
 }
 
 /// Removes a fault, and checks that packets return to VXLAN in both directions.
@@ -88,7 +88,7 @@ fn heals_without_a_loss(lab: &Lab, fault: &str) {
     });
     let streams = [probe(lab, "p1", "p2"), probe(lab, "p2", "p1")];
     remove_fault(lab, fault);
-    wait_until("both streams arrive by VXLAN", PATIENCE, || {
+    wait_until("both streams arrive by VXLAN", WAIT_TIMEOUT, || {
         captures.iter().all(|capture| !capture.text().is_empty())
     });
     wait_for_path(lab, ["n1", "n2"], "vxlan");
@@ -110,8 +110,8 @@ enum Opens {
 fn tcp_fails_over_without_a_query_when_large_packets_are_lost() {
     let _lock = lock();
     let cases = [
-        ("auto", Opens::Before, GOES_ON),
-        ("off", Opens::Before, GOES_ON),
+        ("auto", Opens::Before, MAX_TRANSFER_STALL),
+        ("off", Opens::Before, MAX_TRANSFER_STALL),
         ("auto", Opens::After, NEW_CONNECTION_LIMIT),
         ("off", Opens::After, NEW_CONNECTION_LIMIT),
     ];
@@ -163,24 +163,24 @@ fn silence_after_mtu_fault(lab: &Lab, opens: Opens) -> Duration {
 }
 
 #[test]
-fn a_firewall_that_shuts_the_sleeve_is_named() {
+fn check_reports_a_firewall_that_blocks_the_sleeve() {
     let lab = lab(&["--nodes", "2", "--pods", "1"]);
     // Block the port before enabling the sleeve, because an idle peer that has answered once is probed only every 25 s.
     fault(&lab, "block-udp 8473 n1 n2");
     let checks = |text: &str| lab.verb("n1", &["check"]).stdout.contains(text);
     set(&lab, "paths", json!(["vxlan", "sleeve"]));
-    wait_until("the port is named while VXLAN works", PATIENCE, || {
+    wait_until("the port is named while VXLAN works", WAIT_TIMEOUT, || {
         checks("its UDP port 8473, which the sleeve")
     });
     set(&lab, "paths", json!(["sleeve"]));
-    wait_until("the port is named without another path", PATIENCE, || {
+    wait_until("the port is named without another path", WAIT_TIMEOUT, || {
         checks("a firewall blocks UDP port 8473")
     });
 }
 
 #[test]
-fn with_the_sleeve_alone_everything_holds() {
-    let tried = std::env::var(MORE_NETWORKS).map_or(TRIED, |number| number.parse().unwrap());
+fn sleeve_as_only_path_supports_restarts_encryption_and_policies() {
+    let tried = std::env::var(MORE_NETWORKS).map_or(DEFAULT_NETWORK_COUNT, |number| number.parse().unwrap());
     for [attachment, families, underlay] in NETWORKS.into_iter().take(tried) {
         let attachment = format!("attachment={attachment}");
         let size = ["--nodes", "3", "--pods", "2", "--family", families, "--underlay", underlay];
@@ -195,10 +195,10 @@ fn with_the_sleeve_alone_everything_holds() {
         let devices = lab.on_node("n1", &["ip", "-o", "link"]);
         assert!(devices.contains("tartan-sl") && !devices.contains("tartan.1"), "{devices}");
 
-        restarts_within(&lab, "the agent is killed and started", RESTARTED);
+        restarts_within(&lab, "the agent is killed and started", MAX_RESTART_GAP);
         let wire = listen_to_encrypted(&lab);
-        restarts_within(&lab, "the same with encryption", RESTARTED_WITH_KEYS);
-        assert!(lab.full_within(PATIENCE).is_some());
+        restarts_within(&lab, "the same with encryption", MAX_ENCRYPTED_RESTART_GAP);
+        assert!(lab.full_within(WAIT_TIMEOUT).is_some());
         assert_full();
         guards_and_policy_hold(&lab);
         let heard = wire.end();
@@ -238,8 +238,8 @@ fn restarts_within(lab: &Lab, what: &str, most: Duration) {
     let stream = probe(lab, "p1", "p3");
     lab.end_agent("n1", nix::sys::signal::Signal::SIGKILL);
     lab.start_agent("n1");
-    wait_until("the agent knows its peers", PATIENCE, || peer(lab, "n1", "n2")["health"] == "works");
-    let gap = stream.finish().longest_gap(BEAT);
-    figures::promised(&format!("{what}: no packets for {gap:.0?}"), gap, RESTARTED);
+    wait_until("the agent knows its peers", WAIT_TIMEOUT, || peer(lab, "n1", "n2")["health"] == "works");
+    let gap = stream.finish().longest_gap(PROBE_INTERVAL);
+    figures::promised(&format!("{what}: no packets for {gap:.0?}"), gap, MAX_RESTART_GAP);
     assert!(gap < most, "{what}: {gap:?}");
 }

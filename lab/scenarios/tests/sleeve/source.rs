@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use tartan_scenarios::{Lab, SECRET, Wire, inside, wait_until};
 
-use crate::{PATIENCE, fault, lab, set, wait_for_encryption, wait_for_failover, wait_for_path};
+use crate::{WAIT_TIMEOUT, fault, lab, set, wait_for_encryption, wait_for_failover, wait_for_path};
 
 const PORT: u16 = 7000;
 /// Packets to this port are masqueraded, as kube-proxy does for NodePorts and for a node's own connections to a Service.
@@ -33,7 +33,7 @@ fn sources(lab: &Lab) -> Vec<IpAddr> {
     let check = |pod: IpAddr| {
         let [plain, masqueraded] = [PORT, MASQUERADED_PORT].map(|port| {
             let mut source = None;
-            wait_until("the pod answers the node", PATIENCE, || {
+            wait_until("the pod answers the node", WAIT_TIMEOUT, || {
                 source = seen_source(lab, SocketAddr::new(pod, port));
                 source.is_some()
             });
@@ -55,7 +55,7 @@ fn add_lower_block(lab: &Lab) {
     for number in 0..8 {
         lab.lab(&["pod", "add", &format!("more{number}"), "--node", "n1"]).ok();
     }
-    wait_until("n2 knows the block", PATIENCE, || {
+    wait_until("n2 knows the block", WAIT_TIMEOUT, || {
         lab.verb("n2", &["nodes", "-o", "wide"]).stdout.contains("10.8.0.")
     });
 }

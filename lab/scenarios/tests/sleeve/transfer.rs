@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 use tartan_scenarios::{Place, inside, wait_until};
 
-use crate::PATIENCE;
+use crate::WAIT_TIMEOUT;
 
 const PORT: u16 = 9001;
 /// Read and write timeout. After each timeout, the sender and the receiver check whether they must stop.
-const TURN: Duration = Duration::from_millis(50);
+const IO_TIMEOUT: Duration = Duration::from_millis(50);
 /// Number of bytes in one write. The sender pauses after each write to leave CPU time for other tests.
-const PART: usize = 64 << 10;
+const CHUNK_SIZE: usize = 64 << 10;
 const PAUSE: Duration = Duration::from_millis(5);
 /// Bytes of new data that must arrive before a transfer counts as flowing.
-const MIN_PROGRESS: usize = 16 * PART;
+const MIN_PROGRESS: usize = 16 * CHUNK_SIZE;
 
 /// A running transfer of about 10 MB/s.
 pub(crate) struct Transfer {
@@ -36,21 +36,21 @@ impl Transfer {
         let listener = inside(&to.netns, || TcpListener::bind((to.address, PORT))).unwrap();
         let mut client = inside(&from.netns, || TcpStream::connect((to.address, PORT))).unwrap();
         let (mut server, _) = listener.accept().unwrap();
-        client.set_write_timeout(Some(TURN)).unwrap();
-        server.set_read_timeout(Some(TURN)).unwrap();
+        client.set_write_timeout(Some(IO_TIMEOUT)).unwrap();
+        server.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let (sent, received) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let (sends, receives, written, count) = (stop.clone(), stop.clone(), sent.clone(), received.clone());
         let sender = thread::spawn(move || {
             while !sends.load(Ordering::Relaxed) {
                 // If the send buffer is full, the write times out and the loop tries again.
-                written.fetch_add(client.write(&[0; PART]).unwrap_or(0), Ordering::Relaxed);
+                written.fetch_add(client.write(&[0; CHUNK_SIZE]).unwrap_or(0), Ordering::Relaxed);
                 thread::sleep(PAUSE);
             }
         });
         let receiver = thread::spawn(move || {
             let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
-            let mut buffer = vec![0; PART];
+            let mut buffer = vec![0; CHUNK_SIZE];
             while !receives.load(Ordering::Relaxed) {
                 if let Ok(length @ 1..) = server.read(&mut buffer) {
                     count.fetch_add(length, Ordering::Relaxed);
@@ -68,7 +68,9 @@ impl Transfer {
     #[track_caller]
     pub(crate) fn wait_until_flowing(&self) {
         let target = self.sent.load(Ordering::Relaxed) + MIN_PROGRESS;
-        wait_until("the transfer makes progress", PATIENCE, || self.received.load(Ordering::Relaxed) >= target);
+        wait_until("the transfer makes progress", WAIT_TIMEOUT, || {
+            self.received.load(Ordering::Relaxed) >= target
+        });
     }
 
     /// Waits until data flows, and then stops the transfer. Returns the longest time during which no data arrived.

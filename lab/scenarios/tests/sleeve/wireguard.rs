@@ -20,7 +20,9 @@ use tartan_vm::test_on_each_release;
 use crate::encryption::end_without_loss;
 use crate::node_keys::{assert_private_keys_are_hidden, assert_removal_revokes};
 use crate::transfer::Transfer;
-use crate::{BEAT, PATIENCE, fault, lab, peer, remove_fault, set, wait_for_failover, wait_for_path};
+use crate::{
+    PROBE_INTERVAL, WAIT_TIMEOUT, fault, lab, peer, remove_fault, set, wait_for_failover, wait_for_path,
+};
 
 /// Maximum time for the virtual machines of one test.
 const LIMIT: Duration = Duration::from_secs(1800);
@@ -68,7 +70,7 @@ fn wait_for_right_peer(lab: &Lab) {
     let key = wg(lab, "n2", &["show", "tartan-wg", "public-key"]).trim().to_owned();
     let ranges = lab.blocks("n1", "n2").into_iter().chain(["172.30.0.2/32".into()]).collect();
     let expected = Some((key, ranges));
-    wait_until(&format!("wg shows {expected:?}"), PATIENCE, || shown_peer(lab, "n1") == expected);
+    wait_until(&format!("wg shows {expected:?}"), WAIT_TIMEOUT, || shown_peer(lab, "n1") == expected);
 }
 
 fn listen(lab: &Lab, pod: &str, address: IpAddr) -> UdpSocket {
@@ -118,7 +120,7 @@ fn check_service(lab: &Lab) {
         let endpoint =
             lab.addresses("default/db").into_iter().find(|it| it.is_ipv4() == to.is_ipv4()).unwrap();
         let (server, any) = (listen(lab, "db", endpoint), if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" });
-        wait_until(&format!("{to} answers {from}"), PATIENCE, || {
+        wait_until(&format!("{to} answers {from}"), WAIT_TIMEOUT, || {
             let client = inside(&lab.netns(from), || UdpSocket::bind(any)).unwrap();
             client.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
             // The external client's packets are not encrypted, so they must not contain the secret.
@@ -148,12 +150,16 @@ fn check_repairs(lab: &Lab) {
     );
     wait_for_right_peer(lab);
     lab.on_node("n1", &["ip", "link", "delete", "tartan-wg"]);
-    wait_until("the device is back", PATIENCE, || lab.on_node("n1", &["ip", "link"]).contains("tartan-wg"));
+    wait_until("the device is back", WAIT_TIMEOUT, || {
+        lab.on_node("n1", &["ip", "link"]).contains("tartan-wg")
+    });
     wait_for_right_peer(lab);
     lab.end_agent("n2", Signal::SIGTERM);
     fs::remove_file(lab.file("n2", "state").join("wireguard.key")).unwrap();
     lab.start_healthy("n2");
-    wait_until("n1 has the new key", PATIENCE, || shown_peer(lab, "n1").is_some_and(|(new, _)| new != key));
+    wait_until("n1 has the new key", WAIT_TIMEOUT, || {
+        shown_peer(lab, "n1").is_some_and(|(new, _)| new != key)
+    });
     wait_for_right_peer(lab);
     wait_for_wireguard(lab);
 }
@@ -161,13 +167,13 @@ fn check_repairs(lab: &Lab) {
 /// Waits until both nodes use WireGuard. A path that has failed several times must first carry probes for up to 64 s.
 #[track_caller]
 fn wait_for_wireguard(lab: &Lab) {
-    wait_until("both nodes use WireGuard", PATIENCE * 4, || {
+    wait_until("both nodes use WireGuard", WAIT_TIMEOUT * 4, || {
         std::thread::sleep(Duration::from_millis(500));
         [peer(lab, "n1", "n2"), peer(lab, "n2", "n1")]
             .iter()
             .all(|it| it["path"] == "wireguard" && it["reachable"] == true)
     });
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
 }
 
 #[test]
@@ -193,7 +199,7 @@ fn without_esp() {
     assert_private_keys_are_hidden(&lab, "n1", &["sleeve.key", "wireguard.key"]);
     step("WireGuard carries both families, and forgeries are dropped");
 
-    let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT * 4);
+    let streams = Probes::between_all(&lab, &["p1", "p2"], PROBE_INTERVAL * 4);
     for (kill, node) in NODES.iter().cycle().take(KILLS).enumerate() {
         // Capture only during the first kill, because a capture uses most of an emulated machine's CPU time.
         let wire = (kill == 0).then(|| Wire::listen(&lab, 2));
@@ -211,7 +217,7 @@ fn without_esp() {
 
     fault(&lab, "block-udp 8477");
     wait_for_failover(&lab, NODES, "sleeve");
-    wait_until("status names the port", PATIENCE, || lab.verb("n1", &["status"]).stdout.contains("8477"));
+    wait_until("status names the port", WAIT_TIMEOUT, || lab.verb("n1", &["status"]).stdout.contains("8477"));
     remove_fault(&lab, "block-udp 8477");
     wait_for_wireguard(&lab);
     step("traffic moved to the sleeve and back");
@@ -232,7 +238,7 @@ fn with_esp() {
     let options = "--preset calico --nodes 2 --pods 1 --set authentication=nodeKeys --set encryption=required --set paths=[vxlan]";
     let lab = lab(&options.split(' ').collect::<Vec<_>>());
     let is_on_ipsec = |row: serde_json::Value| row["path"] == "vxlan" && row["sealed"] == true;
-    wait_until("IPsec comes first", PATIENCE, || {
+    wait_until("IPsec comes first", WAIT_TIMEOUT, || {
         is_on_ipsec(peer(&lab, "n1", "n2")) && is_on_ipsec(peer(&lab, "n2", "n1"))
     });
     // Open the connection before the path changes, so that the fast path has already cached it.
@@ -245,32 +251,32 @@ fn with_esp() {
     wait_for_wireguard(&lab);
     step("a listed WireGuard comes first");
 
-    let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT * 2);
+    let streams = Probes::between_all(&lab, &["p1", "p2"], PROBE_INTERVAL * 2);
     let block: tartan_model::Cidr = lab.blocks("n1", "n1")[0].parse().unwrap();
     let address = block.nth(10).unwrap();
     let annotations = json!({"cni.projectcalico.org/ipAddrs": json!([address]).to_string()});
     apply(&lab, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "guest", "annotations": annotations}}).to_string());
     lab.lab(&["pod", "add", "guest", "--node", "n2"]).ok();
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     let is_allowed =
         || shown_peer(&lab, "n1").is_some_and(|(_, ranges)| ranges.contains(&format!("{address}/32")));
     assert!(is_allowed());
     lab.lab(&["pod", "rm", "guest"]).ok();
-    wait_until("the borrowed address is no longer allowed", PATIENCE * 4, || !is_allowed());
+    wait_until("the borrowed address is no longer allowed", WAIT_TIMEOUT * 4, || !is_allowed());
     end_without_loss(streams);
     step("a borrowed address came and went");
 
     set(&lab, "wireguardFallback", false.into());
     set(&lab, "paths", json!(["vxlan"]));
     wait_for_path(&lab, NODES, "vxlan");
-    wait_until("the device is removed", PATIENCE, || {
+    wait_until("the device is removed", WAIT_TIMEOUT, || {
         !lab.on_node("n1", &["ip", "link"]).contains("tartan-wg")
     });
-    assert!(lab.full_within(PATIENCE).is_some());
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     step("the device is gone");
     let _other = inside(&lab.netns("n1"), || UdpSocket::bind("0.0.0.0:8477")).unwrap();
     set(&lab, "wireguardFallback", true.into());
-    wait_until("the busy port is reported", PATIENCE, || {
+    wait_until("the busy port is reported", WAIT_TIMEOUT, || {
         lab.verb("n1", &["status"]).stdout.contains("wireguard_port")
     });
     assert_removal_revokes(&lab, || lab.end_agent("n2", Signal::SIGKILL));

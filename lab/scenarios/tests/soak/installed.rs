@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use tartan_docs::root;
 use tartan_scenarios::package::dist;
-use tartan_scenarios::{Lab, Traces, lock, programs};
+use tartan_scenarios::{Lab, ResourceSnapshot, lock, programs};
 
 use super::row;
 
@@ -54,7 +54,7 @@ fn run_a_lab(what: &str, folder: &Path, programs: &str) {
     let (_lock, start) = (lock(), Instant::now());
     // Leave the checkout, so that the programs cannot reach it by a relative path.
     std::env::set_current_dir("/").unwrap();
-    let before = Traces::now();
+    let before = ResourceSnapshot::now();
     let size = ["--nodes", "3", "--pods", "2", "--family", "dual"];
     let lab = Lab::by(&folder.join(programs), "t-soak", &size);
     let agent = fs::read_link(format!("/proc/{}/exe", lab.agent("n1"))).unwrap();

@@ -24,12 +24,14 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use tartan_scenarios::births::no_packet_escapes;
 use tartan_scenarios::figures::quantile;
-use tartan_scenarios::{Chance, Container, Lab, Probe, Probes, Story, holds_within, left_of_pods, policies};
+use tartan_scenarios::{
+    Container, FaultSequence, Lab, Probe, Probes, SeededRng, holds_within, left_of_pods, policies,
+};
 
 /// Number of random fault sequences.
 const STORIES: u64 = 100;
 /// Maximum time until full connectivity returns after the last fault is cleared.
-const HEALED: Duration = Duration::from_secs(5);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of times that an agent is killed.
 const KILLS: usize = 1000;
 /// Number of pods that are created and removed for each attachment type.
@@ -37,18 +39,18 @@ const PODS: usize = 5000;
 /// Maximum number of pods that are created concurrently.
 const AT_ONCE: u64 = 50;
 /// How long etcd is down.
-const AWAY: Duration = Duration::from_secs(600);
-/// Environment variable that overrides `AWAY`, in seconds, for a quick trial run. The result row shows the duration that was
+const ETCD_OUTAGE: Duration = Duration::from_secs(600);
+/// Environment variable that overrides `ETCD_OUTAGE`, in seconds, for a quick trial run. The result row shows the duration that was
 /// used.
-const AWAY_SECONDS: &str = "TARTAN_SOAK_AWAY";
+const ETCD_OUTAGE_VARIABLE: &str = "TARTAN_SOAK_AWAY";
 /// Interval between probe packets during the etcd outage, for each direction and address family.
-const PROBED: Duration = Duration::from_millis(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Number of pods that are started under policies for each attachment type.
 const BIRTHS: usize = 5000;
 /// How long the test keeps changing policies. The next two constants are the changes per second and the changes per store
 /// write.
-const CHANGING: Duration = Duration::from_secs(60);
+const POLICY_CHURN_TIME: Duration = Duration::from_secs(60);
 const CHANGES_A_SECOND: f64 = 1000.0;
 const CHANGED_AT_ONCE: usize = 10;
 
@@ -66,12 +68,12 @@ fn stories() {
         let underlay = if seed % 2 == 0 { "ipv4" } else { "ipv6" };
         let lab =
             Lab::up("t-soak", &["--nodes", "5", "--pods", "1", "--family", "dual", "--underlay", underlay]);
-        let story = Story::new(seed, 5);
+        let story = FaultSequence::new(seed, 5);
         story.play(&lab);
         faults += story.faults();
         let healing = Instant::now();
         lab.lab(&["fault", "clear"]).ok();
-        match lab.full_within(HEALED.saturating_sub(healing.elapsed())) {
+        match lab.full_within(RECOVERY_TIMEOUT.saturating_sub(healing.elapsed())) {
             Some(_) => times.push(healing.elapsed()),
             None => failed.push(seed),
         }
@@ -80,7 +82,7 @@ fn stories() {
             healing.elapsed().as_secs_f64() * 1e3
         );
         if failed.last() == Some(&seed) {
-            println!("no full matrix within {HEALED:?}\n{story}");
+            println!("no full matrix within {RECOVERY_TIMEOUT:?}\n{story}");
         }
     }
     let worst = quantile(&mut times, 1.0);
@@ -106,7 +108,7 @@ fn kills() {
     let probes: Vec<Probe> =
         to.iter().map(|address| Probe::start(&from, *address, Duration::from_millis(1))).collect();
     assert_eq!(probes.len(), 2);
-    let (mut chance, mut cycles, mut killed) = (Chance::new(1), Vec::new(), 0);
+    let (mut chance, mut cycles, mut killed) = (SeededRng::new(1), Vec::new(), 0);
     let all = Instant::now();
     while killed < KILLS {
         let node = ["n1", "n2"][cycles.len() % 2];
@@ -144,7 +146,7 @@ fn kills() {
 }
 
 /// Starts a node's agent and kills it within 20 ms. Returns 1 if the agent was killed, and 0 otherwise.
-fn kill_while_starting(lab: &Lab, node: &str, chance: &mut Chance) -> usize {
+fn kill_while_starting(lab: &Lab, node: &str, chance: &mut SeededRng) -> usize {
     let killed = std::thread::scope(|scope| {
         // Ignore the result: `fault clear` may or may not notice in time that the agent was killed again.
         scope.spawn(|| lab.lab(&["fault", "clear"]));
@@ -202,7 +204,7 @@ fn pods() {
 /// Creates and removes pods in batches, removing one batch while creating the next. Returns the peak number of addresses in
 /// use.
 fn churn(lab: &Lab) -> usize {
-    let mut chance = Chance::new(1);
+    let mut chance = SeededRng::new(1);
     let in_use = InUse::default();
     let (mut made, mut most) = (0, 0);
     let mut old: Vec<Container> = Vec::new();
@@ -284,7 +286,7 @@ fn changes() {
     };
     let (open, shut) = (probes(&["near", "friend"]), probes(&["foe"]));
     let (mut changed, begun) = (0, Instant::now());
-    while begun.elapsed() < CHANGING {
+    while begun.elapsed() < POLICY_CHURN_TIME {
         // Cycle through 100 policies, and give each one a new rule every time.
         let entry = |number: usize| {
             let from = format!("app=other-{number}");
@@ -316,18 +318,18 @@ fn changes() {
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn etcd_away() {
-    etcd_away_and_back(false);
+    run_etcd_outage(false);
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn etcd_wiped() {
-    etcd_away_and_back(true);
+    run_etcd_outage(true);
 }
 
 /// Stops etcd for minutes and restarts it, with its data or, if `wiped`, empty. Pods are added and removed during the outage.
 /// If the data is kept, an agent is also killed.
-fn etcd_away_and_back(wiped: bool) {
+fn run_etcd_outage(wiped: bool) {
     let start = Instant::now();
     let nodes = ["n1", "n2", "n3"];
     let lab = Lab::up("t-soak", &["--store", "etcd", "--nodes", "3", "--pods", "1", "--family", "dual"]);
@@ -335,7 +337,7 @@ fn etcd_away_and_back(wiped: bool) {
         || (nodes.map(|node| lab.ways(node)), nodes.map(|node| lab.blocks("n1", node)), lab.etcd_keys(""));
     let before = state();
     lab.lab(&["pod", "add", "old", "--node", "n2"]).ok();
-    let probes = Probes::between_all(&lab, &["p1", "p2", "p3"], PROBED);
+    let probes = Probes::between_all(&lab, &["p1", "p2", "p3"], PROBE_INTERVAL);
     let (streams, probing) = (probes.count(), Instant::now());
 
     lab.lab(&["store", "stop"]).ok();
@@ -344,7 +346,7 @@ fn etcd_away_and_back(wiped: bool) {
     }
     let (gone, away) = (Instant::now(), away());
     lab.lab(&["pod", "add", "new", "--node", "n1"]).ok();
-    let mut pods = come_and_go(&lab, &nodes, gone + away / 2);
+    let mut pods = add_and_remove_pods(&lab, &nodes, gone + away / 2);
     // Kill an agent only if etcd keeps its data, because a restarted agent knows only what is in the store.
     // docs/operations/stores.md describes this limit.
     if !wiped {
@@ -352,7 +354,7 @@ fn etcd_away_and_back(wiped: bool) {
         lab.start_agent("n2");
     }
     lab.lab(&["pod", "rm", "old"]).ok();
-    pods += come_and_go(&lab, &["n1", "n3"], gone + away);
+    pods += add_and_remove_pods(&lab, &["n1", "n3"], gone + away);
     for node in nodes {
         assert_eq!(lab.verb(node, &["status"]).code, 1, "{node} has no store");
     }
@@ -362,12 +364,12 @@ fn etcd_away_and_back(wiped: bool) {
     let back = Instant::now();
     lab.wait_until_healthy(&nodes);
     let healthy = back.elapsed();
-    if !holds_within(HEALED, || state() == before) {
+    if !holds_within(RECOVERY_TIMEOUT, || state() == before) {
         assert_eq!(state(), before, "after etcd is back");
     }
     lab.join("n4", "p4", 5);
     let probed = probing.elapsed();
-    let sent = probes.assert_none_lost((away.as_secs_f64() / PROBED.as_secs_f64() * 0.9) as u64);
+    let sent = probes.assert_none_lost((away.as_secs_f64() / PROBE_INTERVAL.as_secs_f64() * 0.9) as u64);
     let (how, also) =
         if wiped { ("and comes back empty", "") } else { ("and comes back", ", one agent killed") };
     row(
@@ -386,7 +388,8 @@ fn etcd_away_and_back(wiped: bool) {
 }
 
 fn away() -> Duration {
-    std::env::var(AWAY_SECONDS).map_or(AWAY, |text| Duration::from_secs(text.parse().expect("seconds")))
+    std::env::var(ETCD_OUTAGE_VARIABLE)
+        .map_or(ETCD_OUTAGE, |text| Duration::from_secs(text.parse().expect("seconds")))
 }
 
 /// Asserts that all pods reach each other within `patience`. On failure, prints the unreachable pairs of each attempt.
@@ -417,11 +420,11 @@ fn assert_full_within(lab: &Lab, patience: Duration) {
 
 /// Until the deadline `until`, adds a pod on each node in turn, checks full connectivity, and removes the pod. Returns the
 /// number of pods added.
-fn come_and_go(lab: &Lab, nodes: &[&str], until: Instant) -> usize {
+fn add_and_remove_pods(lab: &Lab, nodes: &[&str], until: Instant) -> usize {
     let mut pods = 0;
     while Instant::now() < until {
         lab.lab(&["pod", "add", "guest", "--node", nodes[pods % nodes.len()]]).ok();
-        assert_full_within(lab, HEALED);
+        assert_full_within(lab, RECOVERY_TIMEOUT);
         lab.lab(&["pod", "rm", "guest"]).ok();
         pods += 1;
         std::thread::sleep(Duration::from_secs(5).min(until.saturating_duration_since(Instant::now())));

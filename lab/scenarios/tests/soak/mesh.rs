@@ -52,7 +52,7 @@ fn cpu_times(store: &str) -> [f64; 2] {
     ["apply", "delete"].map(|verb| {
         let before = figures::cpu(lab.agent("n1"));
         lab.verb("n1", &[verb, "-f", file.to_str().unwrap()]).ok();
-        lab.wait_until_at_rest("n1");
+        lab.wait_until_agent_is_idle("n1");
         (figures::cpu(lab.agent("n1")) - before).as_secs_f64()
     })
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tartan_scenarios::package::pack;
 use tartan_scenarios::site::{Engine, Host, Site};
-use tartan_scenarios::{Chance, programs};
+use tartan_scenarios::{SeededRng, programs};
 use tartan_vm::{Cache, Guest, Release};
 
 use super::row;
@@ -15,9 +15,9 @@ use super::row;
 const SEED: u64 = 1;
 /// Time limit for the agent's endpoints to match the engine's containers. The agent compares them once a minute, and released
 /// addresses are not freed immediately.
-const SETTLED: Duration = Duration::from_secs(100);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(100);
 /// Name prefix of the containers that run with `--restart always`.
-const ALWAYS: &str = "always-";
+const RESTART_ALWAYS_PREFIX: &str = "always-";
 
 const SERVICES: &str = "\
 services:
@@ -29,7 +29,7 @@ networks:
 
 const REBOOT: &str = include_str!("reboot.sh");
 /// Time limit for one boot of a virtual machine with an emulated CPU.
-const BOOT: Duration = Duration::from_secs(900);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
@@ -68,7 +68,7 @@ fn compose() {
 
 /// A fault that the test injects on a machine.
 #[derive(Debug, Clone, Copy)]
-enum Happening {
+enum InjectedFault {
     AgentKilled,
     /// The engine removes a container while the agent is down, so the agent is not notified.
     ContainerRemovedWithoutAgent,
@@ -82,20 +82,20 @@ enum Happening {
     DockerKilledWithoutAgent,
 }
 
-impl Happening {
+impl InjectedFault {
     /// Returns all faults that apply to the engine. podman has no daemon to kill.
-    fn all(engine: Engine) -> Vec<Happening> {
+    fn all(engine: Engine) -> Vec<InjectedFault> {
         let to_agent = [
-            Happening::AgentKilled,
-            Happening::ContainerRemovedWithoutAgent,
-            Happening::ContainerStartedWithoutAgent,
-            Happening::ContainerStartedBeforeAgent,
+            InjectedFault::AgentKilled,
+            InjectedFault::ContainerRemovedWithoutAgent,
+            InjectedFault::ContainerStartedWithoutAgent,
+            InjectedFault::ContainerStartedBeforeAgent,
         ];
         let to_docker = [
-            Happening::DockerKilled,
-            Happening::DockerStopped,
-            Happening::BothKilled,
-            Happening::DockerKilledWithoutAgent,
+            InjectedFault::DockerKilled,
+            InjectedFault::DockerStopped,
+            InjectedFault::BothKilled,
+            InjectedFault::DockerKilledWithoutAgent,
         ];
         let to_docker = to_docker.into_iter().filter(|_| engine == Engine::Docker);
         to_agent.into_iter().chain(to_docker).collect()
@@ -103,24 +103,24 @@ impl Happening {
 
     /// Returns true if this fault stops the host's containers, so that only those with `--restart always` come back.
     fn ends_containers(self, host: &Host) -> bool {
-        use Happening::{BothKilled, DockerKilled, DockerKilledWithoutAgent, DockerStopped};
+        use InjectedFault::{BothKilled, DockerKilled, DockerKilledWithoutAgent, DockerStopped};
         let ends_docker =
             matches!(self, DockerKilled | DockerStopped | BothKilled | DockerKilledWithoutAgent);
         ends_docker && options(host).is_empty()
     }
 
-    fn befall(self, host: &Host, containers: &mut Containers) {
+    fn inject(self, host: &Host, containers: &mut Containers) {
         match self {
-            Happening::AgentKilled => {
+            InjectedFault::AgentKilled => {
                 host.end_agent("KILL");
                 host.start_agent();
             }
-            Happening::ContainerRemovedWithoutAgent => {
+            InjectedFault::ContainerRemovedWithoutAgent => {
                 host.end_agent("KILL");
                 containers.remove_one(host);
                 host.start_agent();
             }
-            Happening::ContainerStartedWithoutAgent => {
+            InjectedFault::ContainerStartedWithoutAgent => {
                 host.end_agent("KILL");
                 let (name, how) = containers.one_more();
                 let run = host.attempt(&host.command(&name, how));
@@ -128,22 +128,22 @@ impl Happening {
                 host.run(&format!("{} rm -f {name}", host.engine));
                 host.start_agent();
             }
-            Happening::ContainerStartedBeforeAgent => {
+            InjectedFault::ContainerStartedBeforeAgent => {
                 host.end_agent("KILL");
                 let (name, how) = containers.one_more();
                 host.run(&format!("nohup {} >/root/started.log 2>&1 &", host.command(&name, how)));
                 host.start_agent();
                 host.wait_for(&format!("{} ps --format '{{{{.Names}}}}' | grep -x {name}", host.engine));
             }
-            Happening::DockerKilled => restart_docker(host, "KILL"),
-            Happening::DockerStopped => restart_docker(host, "TERM"),
-            Happening::BothKilled => {
+            InjectedFault::DockerKilled => restart_docker(host, "KILL"),
+            InjectedFault::DockerStopped => restart_docker(host, "TERM"),
+            InjectedFault::BothKilled => {
                 host.end_docker("KILL");
                 host.end_agent("KILL");
                 host.start_agent();
                 host.start_engine(options(host));
             }
-            Happening::DockerKilledWithoutAgent => {
+            InjectedFault::DockerKilledWithoutAgent => {
                 host.end_agent("KILL");
                 restart_docker(host, "KILL");
                 host.start_agent();
@@ -164,7 +164,7 @@ fn restart_docker(host: &Host, signal: &str) {
 
 /// Creates and removes containers at random.
 struct Containers {
-    chance: Chance,
+    chance: SeededRng,
     made: usize,
 }
 
@@ -173,7 +173,7 @@ impl Containers {
     fn one_more(&mut self) -> (String, &'static str) {
         self.made += 1;
         match self.chance.below(2) {
-            0 => (format!("{ALWAYS}{}", self.made), "--restart always"),
+            0 => (format!("{RESTART_ALWAYS_PREFIX}{}", self.made), "--restart always"),
             _ => (format!("once-{}", self.made), ""),
         }
     }
@@ -205,9 +205,9 @@ fn survive_storm(engine: Engine) {
     if engine == Engine::Docker {
         site.hosts.iter().for_each(|host| restart_docker(host, "TERM"));
     }
-    let happenings = Happening::all(engine);
+    let happenings = InjectedFault::all(engine);
     let count = site.hosts.len() * happenings.len();
-    let mut containers = Containers { chance: Chance::new(SEED), made: 0 };
+    let mut containers = Containers { chance: SeededRng::new(SEED), made: 0 };
     let (mut stayed_down, mut most) = (0, 0);
     let on_each_host = |happening| site.hosts.iter().map(move |host| (happening, host));
     for (happening, host) in happenings.into_iter().flat_map(on_each_host) {
@@ -220,10 +220,11 @@ fn survive_storm(engine: Engine) {
         }
         println!("{:>5.0} s: {happening:?} on {}", start.elapsed().as_secs_f64(), host.name);
         let before = host.running();
-        happening.befall(host, &mut containers);
+        happening.inject(host, &mut containers);
         stayed_down += assert_settled(&site);
         let (now, all) = (host.running(), host.run(&format!("{engine} ps -a --format '{{{{.Names}}}}'")));
-        let must_run = |name: &&String| name.starts_with(ALWAYS) || !happening.ends_containers(host);
+        let must_run =
+            |name: &&String| name.starts_with(RESTART_ALWAYS_PREFIX) || !happening.ends_containers(host);
         let is_down = |name: &&String| !now.contains(*name) && all.lines().any(|line| line == *name);
         let down: Vec<&String> = before.iter().filter(must_run).filter(is_down).collect();
         assert!(down.is_empty(), "{happening:?} on {} stopped {down:?}", host.name);
@@ -255,7 +256,7 @@ fn assert_settled(site: &Site) -> usize {
     for host in &site.hosts {
         let begin = Instant::now();
         while let Some(difference) = difference(host, &mut started) {
-            assert!(begin.elapsed() < SETTLED, "{}: {difference}\n{}", host.name, host.logs());
+            assert!(begin.elapsed() < SETTLE_TIMEOUT, "{}: {difference}\n{}", host.name, host.logs());
             sleep(Duration::from_millis(500));
         }
     }
@@ -276,8 +277,10 @@ fn assert_settled(site: &Site) -> usize {
 fn difference(host: &Host, started: &mut usize) -> Option<String> {
     let (engine, running) = (host.engine, host.running());
     let all = host.run(&format!("{engine} ps -a --format '{{{{.Names}}}}'"));
-    let down: Vec<&str> =
-        all.lines().filter(|name| name.starts_with(ALWAYS) && !running.contains(*name)).collect();
+    let down: Vec<&str> = all
+        .lines()
+        .filter(|name| name.starts_with(RESTART_ALWAYS_PREFIX) && !running.contains(*name))
+        .collect();
     if !down.is_empty() {
         let status = host.attempt("tartan status").stdout;
         if down.iter().all(|name| status.contains(name)) {
@@ -328,7 +331,7 @@ fn survive_reboot(release: Release, engines: &[Engine]) {
             card: None,
             modules: Vec::new(),
             own_time: false,
-            limit: BOOT,
+            limit: BOOT_TIMEOUT,
         };
         let folder = package.path().display().to_string();
         let words = ["sh", "-euc", REBOOT, "sh", step, &folder].map(String::from);

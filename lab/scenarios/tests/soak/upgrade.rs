@@ -1,4 +1,4 @@
-//! Upgrades the Debian package of commit 54023dff on two hosts, while their pods exchange packets.
+//! Upgrades the Debian packages of commits 54023dff and 24696540 on two hosts, while their pods exchange packets.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tartan_scenarios::package::{PACKAGE, pack};
-use tartan_scenarios::{lock, package_54023dff, programs, wait_until};
+use tartan_scenarios::{lock, package_54023dff, package_24696540, programs, wait_until};
 use tartan_vm::{Cache, Machine, Release};
 
 /// Shell functions for the hosts.
@@ -22,16 +22,19 @@ const REPLIES_PER_PHASE: usize = 1500;
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn package() {
-    let Some(old) = package_54023dff() else { return };
+    let (Some(first), Some(second)) = (package_54023dff(), package_24696540()) else { return };
     let _lock = lock();
     let packed = pack(&programs());
     let new = std::env::var_os(PACKAGE_VARIABLE).map_or(packed.path().join(PACKAGE), Into::into);
-    for spec in NETWORKS {
+    for ((commit, old), spec) in [("54023dff", &first), ("24696540", &second)]
+        .into_iter()
+        .flat_map(|old| NETWORKS.map(|spec| (old, spec)))
+    {
         let start = Instant::now();
         let (sent, lost) = upgrade(spec, &old.join(PACKAGE), &new);
-        let what = format!("Package upgrade from commit 54023dff, `{spec}`");
+        let what = format!("Package upgrade from commit {commit}, `{spec}`");
         crate::row(&what, &format!("{lost} of {sent} lost"), "0 lost", start);
-        assert_eq!(lost, 0, "{spec}");
+        assert_eq!(lost, 0, "{what}");
     }
 }
 

@@ -1,4 +1,4 @@
-# The steps of upgrade.rs on the hosts n1 and n2, which share /site.
+# Shell functions that the test in upgrade.rs runs on the hosts n1 and n2. Both hosts share the folder /site.
 eventually() {
   end=$(($(date +%s) + 30))
   until "$@" >/dev/null 2>&1; do [ "$(date +%s)" -lt "$end" ] || { "$@"; return; }; sleep 0.1; done
@@ -30,7 +30,7 @@ echo $! >/run/agent.pid
 END
   chmod +x /usr/local/bin/deb-systemd-invoke
   dpkg -i /site/old.deb
-  eventually agent_has_version 0.1.0
+  eventually agent_has_version "$(dpkg-deb --field /site/old.deb Version)"
   eventually sh -c 'ls /run/bpf | grep node_ipv4'
 }
 

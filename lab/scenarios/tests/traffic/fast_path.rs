@@ -7,8 +7,8 @@ use tartan_scenarios::policies::apply;
 use tartan_scenarios::way::{CONNECTIONS, Metric};
 use tartan_scenarios::{Lab, figures, lock, programs};
 
-use crate::hand::{Hand, VXLAN_PORT};
 use crate::product_rules::{Rules, SERVICES};
+use crate::stand_in::{ManualNetwork, VXLAN_PORT};
 use crate::{ROUNDS, measure, median, pods, print, series};
 
 const NODES: [&str; 2] = ["n1", "n2"];
@@ -21,12 +21,12 @@ const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, me
 fn compare() {
     let _lock = lock();
     figures::section(
-        "The fast path",
+        "Pod traffic",
         &format!(
             "Traffic between pods on two nodes over an IPv4 underlay, relative to IPv4 traffic between the hosts in the same round \
-             (median of {ROUNDS} rounds). Tartan has default settings, and a policy isolates the pods. The stand-ins are not the \
-             products. Those for Canal and Calico have the product's data path, conntrack, and a model of its iptables rules with \
-             one policy. Their nodes and Tartan's have kube-proxy's rules for {SERVICES} Services. The bare stand-ins have no rules, \
+             (median of {ROUNDS} rounds). Tartan has default settings, and a policy isolates the pods. A stand-in imitates another \
+             product, which was not measured itself. The stand-ins for Canal and Calico have the product's data path, conntrack, and a \
+             model of its iptables rules with one policy. Their nodes and Tartan's nodes have kube-proxy's rules for {SERVICES} Services. The bare stand-ins have no rules, \
              no conntrack and no anti-spoofing. Routes are measured with IPv4 only. The CPU time per GB is that of the whole machine."
         ),
     );
@@ -45,12 +45,12 @@ fn compare() {
         let calico_rules = |pool| Rules::new(family).with_calico(pool).with_kube_proxy();
         let canal = |lab| {
             let rules = |pool, block| calico_rules(pool).with_flannel(pool, block);
-            Hand::overlay(lab, Family::Ipv4, family).with_rules(rules)
+            ManualNetwork::overlay(lab, Family::Ipv4, family).with_rules(rules)
         };
         let spare =
             ["bench-vxlan", "bench-bare"].map(|name| Lab::beside(name, &["--nodes", "1", "--pods", "0"]));
-        let bare = Hand::overlay(&spare[1], Family::Ipv4, family);
-        let calico_vxlan = Hand::overlay(&spare[0], Family::Ipv4, family)
+        let bare = ManualNetwork::overlay(&spare[1], Family::Ipv4, family);
+        let calico_vxlan = ManualNetwork::overlay(&spare[0], Family::Ipv4, family)
             .with_rules(|pool, _| calico_rules(pool).with_untracked_port(VXLAN_PORT));
         let mut all = vec![
             series("Host to host", bare.line()),
@@ -59,11 +59,11 @@ fn compare() {
             series("Stand-in: Canal", canal(&on).pods()),
             series("Stand-in: Calico, VXLAN", calico_vxlan.pods()),
             series("Stand-in: bare VXLAN", bare.pods()),
-            series("Stand-in: bare BPF tunnel", Hand::bpf_tunnel(&off, family).pods()),
+            series("Stand-in: bare BPF tunnel", ManualNetwork::bpf_tunnel(&off, family).pods()),
         ];
         let calico = (family == Family::Ipv4).then(|| up("bench-direct", &["--preset", "calico"]));
         if let Some(calico) = &calico {
-            let routes = Hand::direct(calico, family).with_rules(|pool, _| calico_rules(pool));
+            let routes = ManualNetwork::direct(calico, family).with_rules(|pool, _| calico_rules(pool));
             all.extend([
                 series("Tartan, calico", pods(calico)),
                 series("Stand-in: Calico, routes", routes.pods()),
@@ -84,7 +84,7 @@ fn print_agent_time(lab: &Lab) {
     let used = || NODES.iter().map(|node| figures::cpu(lab.agent(node))).sum::<Duration>();
     let (way, before) = (pods(lab), used());
     let connection = median((0..ROUNDS).map(|_| way.measure(Metric::ShortConnection)).collect());
-    NODES.iter().for_each(|node| lab.wait_until_at_rest(node));
+    NODES.iter().for_each(|node| lab.wait_until_agent_is_idle(node));
     let agents = (used() - before).as_secs_f64() * 1e6 / (ROUNDS * CONNECTIONS) as f64;
     println!(
         "For its flow log, each connection of {connection:.0} µs costs the two agents of \"Tartan, canal\" another {agents:.0} µs of CPU time.\n"

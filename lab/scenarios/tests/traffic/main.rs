@@ -8,15 +8,12 @@
 )]
 
 mod fast_path;
-mod hand;
 mod product_rules;
 mod sleeve;
+mod stand_in;
 
-use tartan_model::Family;
-use tartan_scenarios::{Lab, Place, figures, lock};
-
-use hand::Hand;
 use tartan_scenarios::way::{Metric, Way};
+use tartan_scenarios::{Lab, Place};
 
 /// Number of measured rounds, which follow `WARM_UP` discarded rounds. Each round measures every metric on every path.
 const ROUNDS: usize = 11;
@@ -28,50 +25,6 @@ struct Series {
     way: Way,
     /// The values of each metric.
     values: [Vec<f64>; Metric::ALL.len()],
-}
-
-#[test]
-#[ignore = "a benchmark: cargo xtask bench"]
-fn traffic() {
-    let _lock = lock();
-    figures::section(
-        "Pod traffic",
-        &format!(
-            "Traffic between pods on two nodes, relative to traffic between the hosts in the same round (median of {ROUNDS} rounds). \
-         Each TCP flow runs on one core. The presets have their default settings, which include the fast path, and no policies. The manual networks are made with \
-         `ip`; they have no bridge, NAT, connection tracking or anti-spoofing. The row without NAT is the closest equivalent: it \
-         sets `attachment: routed` and `masquerade: false`, and therefore has no fast path."
-        ),
-    );
-    for (family, word) in [(Family::Ipv4, "ipv4"), (Family::Ipv6, "ipv6")] {
-        compare(family, word);
-    }
-    println!("BENCH-END");
-}
-
-fn compare(family: Family, word: &str) {
-    let up = |name, flags: &[&str]| {
-        Lab::beside(name, &[&["--nodes", "2", "--pods", "1", "--family", word], flags].concat())
-    };
-    let flannel = up("bench-flannel", &[]);
-    let canal = up("bench-canal", &["--preset", "canal"]);
-    let calico = up("bench-calico", &["--preset", "calico"]);
-    let bare = up("bench-bare", &["--set", "attachment=routed", "--set", "masquerade=false"]);
-    let (overlay, again) = (Hand::overlay(&flannel, family, family), Hand::overlay(&canal, family, family));
-    let routes = Hand::direct(&calico, family);
-    let mut all = [
-        series("Host to host", overlay.line()),
-        series("Manual routes, no NAT", routes.pods()),
-        series("Tartan, preset calico", pods(&calico)),
-        series("Manual VXLAN, no NAT", overlay.pods()),
-        series("Tartan VXLAN, no NAT", pods(&bare)),
-        series("Tartan, preset canal", pods(&canal)),
-        series("Tartan, preset flannel", pods(&flannel)),
-        series("A/A control: host to host", again.line()),
-        series("A/A control: manual VXLAN", again.pods()),
-    ];
-    measure(&mut all);
-    print(word, &all);
 }
 
 fn measure(all: &mut [Series]) {

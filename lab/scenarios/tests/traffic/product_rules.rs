@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_model::{Cidr, Family};
 
-use crate::hand::inside;
+use crate::stand_in::inside;
 
 /// The number of Services. A new connection is compared with each of them.
 pub(crate) const SERVICES: u128 = 20;

@@ -8,10 +8,10 @@ use crate::{add_pods, apply, lab, only_from};
 use tartan_scenarios::streams::{Kind, Stream};
 
 /// Maximum time after `apply --wait` during which denied traffic may still pass. The target is 50 ms.
-const CEILING: Duration = Duration::from_millis(250);
+const MAX_CUT_DELAY: Duration = Duration::from_millis(250);
 
 /// Minimum duration of the continuous policy changes. `CHANGES` is their minimum number.
-const CHANGING: Duration = Duration::from_secs(2);
+const POLICY_CHURN_TIME: Duration = Duration::from_secs(2);
 const CHANGES: u32 = 20;
 
 /// Starts streams of every kind from one pod to another, in both address families.
@@ -47,7 +47,7 @@ fn denied_streams_stop(attachment: &str) {
     let start = Instant::now();
     apply(&lab, &only_from("server", &["friend"]));
     let applied = Instant::now();
-    std::thread::sleep(CEILING * 4);
+    std::thread::sleep(MAX_CUT_DELAY * 4);
     for stream in &all {
         let last = stream.last().expect("the stream received data");
         let late = last.saturating_duration_since(applied);
@@ -56,7 +56,7 @@ fn denied_streams_stop(attachment: &str) {
             stream.kind(),
             last.saturating_duration_since(start)
         );
-        assert!(late < CEILING, "{:?}: {late:?}", stream.kind());
+        assert!(late < MAX_CUT_DELAY, "{:?}: {late:?}", stream.kind());
     }
     assert!(friends.iter().all(Stream::lives), "still allowed");
 
@@ -69,9 +69,12 @@ fn denied_streams_stop(attachment: &str) {
     lab.lab(&["pod", "label", "friend", "app=foe"]).ok();
     apply(&lab, &only_from("server", &["friend"]));
     let applied = Instant::now();
-    std::thread::sleep(CEILING * 4);
+    std::thread::sleep(MAX_CUT_DELAY * 4);
     for stream in &friends {
-        assert!(stream.last().expect("the stream received data").saturating_duration_since(applied) < CEILING);
+        assert!(
+            stream.last().expect("the stream received data").saturating_duration_since(applied)
+                < MAX_CUT_DELAY
+        );
     }
 }
 
@@ -86,7 +89,7 @@ fn denied_streams_of_bridged_pods_stop() {
 }
 
 #[test]
-fn changes_of_policy_cost_an_allowed_stream_nothing() {
+fn allowed_traffic_loses_no_packets_during_policy_changes() {
     let lab = lab("t-changes", "routed");
     add_pods(&lab, &["server@n1", "near@n1", "far@n2"]);
     apply(&lab, &only_from("server", &["near", "far"]));
@@ -96,7 +99,7 @@ fn changes_of_policy_cost_an_allowed_stream_nothing() {
         .map(|(pod, to)| Probe::start(&lab.netns(&format!("default_{pod}")), to, Duration::from_millis(1)))
         .collect();
     let (start, mut changes) = (Instant::now(), 0);
-    while start.elapsed() < CHANGING || changes < CHANGES {
+    while start.elapsed() < POLICY_CHURN_TIME || changes < CHANGES {
         changes += 1;
         let more = format!("other{changes}");
         apply(&lab, &only_from("server", &["near", "far", &more]));

@@ -10,7 +10,7 @@ use crate::{add_pods, apply, connects, lab, on_node, only_from};
 
 /// Asserts that `friend` can connect to the server and `foe` cannot. A denied attempt takes a second, so the addresses are
 /// tested in parallel.
-fn open_and_shut(lab: &Lab) {
+fn assert_only_friend_connects(lab: &Lab) {
     let addresses = lab.addresses("default/server");
     std::thread::scope(|scope| {
         for address in addresses {
@@ -27,7 +27,7 @@ fn a_dead_agent_leaves_verdicts_as_they_were() {
     let lab = lab("t-dead", "routed");
     add_pods(&lab, &["server@n1", "friend@n1", "foe@n2"]);
     apply(&lab, &only_from("server", &["friend"]));
-    open_and_shut(&lab);
+    assert_only_friend_connects(&lab);
     let probes: Vec<Probe> = lab
         .addresses("default/server")
         .iter()
@@ -40,10 +40,10 @@ fn a_dead_agent_leaves_verdicts_as_they_were() {
         .collect();
     for _ in 0..5 {
         lab.end_agent("n1", Signal::SIGKILL);
-        open_and_shut(&lab);
+        assert_only_friend_connects(&lab);
         lab.start_agent("n1");
         lab.wait_until_healthy(&["n1"]);
-        open_and_shut(&lab);
+        assert_only_friend_connects(&lab);
     }
     for probe in probes {
         let outcome = probe.finish_after(1000);
@@ -60,7 +60,7 @@ fn flush(lab: &Lab) -> bool {
 }
 
 #[test]
-fn a_foreign_flush_opens_nothing_while_the_agent_lives_and_is_undone_by_the_next() {
+fn nft_flush_has_no_effect_on_a_running_agent_and_is_repaired_at_restart() {
     let lab = lab("t-flush", "routed");
     add_pods(&lab, &["server@n1", "friend@n1", "foe@n2"]);
     apply(&lab, &only_from("server", &["friend"]));
@@ -71,7 +71,7 @@ fn a_foreign_flush_opens_nothing_while_the_agent_lives_and_is_undone_by_the_next
         .collect();
     // The kernel either skips the tables that the agent owns, or rejects the whole flush.
     flush(&lab);
-    open_and_shut(&lab);
+    assert_only_friend_connects(&lab);
     for probe in shut {
         let outcome = probe.finish();
         assert_eq!(outcome.sent, outcome.lost.len() as u64, "a denied packet got through");
@@ -80,20 +80,20 @@ fn a_foreign_flush_opens_nothing_while_the_agent_lives_and_is_undone_by_the_next
     assert!(flush(&lab));
     lab.start_agent("n1");
     lab.wait_until_healthy(&["n1"]);
-    open_and_shut(&lab);
+    assert_only_friend_connects(&lab);
 }
 
 /// Policies see bridged frames only if the bridge passes them to the IP netfilter hooks. Otherwise, the frames must be dropped.
 #[test]
-fn a_bridge_that_shows_no_frames_is_shut() {
+fn a_bridge_that_bypasses_netfilter_drops_pod_traffic() {
     let lab = lab("t-unseen", "bridge");
     add_pods(&lab, &["server@n1", "friend@n1", "foe@n1"]);
     apply(&lab, &only_from("server", &["friend"]));
-    open_and_shut(&lab);
+    assert_only_friend_connects(&lab);
     let sysctls = "sysctl -qw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0";
     assert!(on_node(&lab, sysctls));
     // The global sysctls have no effect, because Tartan enables `nf_call_iptables` on the bridge itself.
-    open_and_shut(&lab);
+    assert_only_friend_connects(&lab);
     lab.end_agent("n1", Signal::SIGKILL);
     let bridge = "ip link set $(ip -br link show type bridge | cut -d' ' -f1) type bridge";
     assert!(on_node(&lab, &format!("{bridge} nf_call_iptables 0 nf_call_ip6tables 0")));
@@ -104,13 +104,13 @@ fn a_bridge_that_shows_no_frames_is_shut() {
     }
     lab.start_agent("n1");
     lab.wait_until_healthy(&["n1"]);
-    open_and_shut(&lab);
+    assert_only_friend_connects(&lab);
 }
 
 /// Allowed frames must pass even if a bridge, possibly another program's, existed before Tartan's bridge rules. That changes
 /// the order in which the netfilter hooks are registered.
 #[test]
-fn policy_comes_to_bridged_pods_that_live() {
+fn enabling_policy_keeps_running_bridged_pods_connected() {
     let sets = ["--set", "attachment=bridge", "--set", "policy=false"];
     let lab = Lab::up("t-on", &[&["--nodes", "1", "--pods", "2", "--family", "dual"][..], &sets].concat());
     let reaches = || {

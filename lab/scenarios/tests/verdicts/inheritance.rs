@@ -37,14 +37,14 @@ impl Sockets {
 }
 
 /// The state left by a deleted pod that had exchanged packets with the pod `db` on `n1`.
-struct Departed {
+struct DeletedPod {
     db: Sockets,
     addresses: Vec<IpAddr>,
     number: usize,
 }
 
-impl Departed {
-    fn after_talking(lab: &Lab, node: &str, number: usize) -> (Departed, Container) {
+impl DeletedPod {
+    fn after_talking(lab: &Lab, node: &str, number: usize) -> (DeletedPod, Container) {
         let (port, old) = (7900 + number as u16, Container::make(lab, node, number));
         let addresses = old.add_as(&format!("db{number}"), &[]);
         let db = Sockets::bind(&lab.netns("default_db"), &lab.addresses("default/db"), port);
@@ -52,7 +52,7 @@ impl Departed {
         wait_until("the pods talk", TIMEOUT, || db.reach(&own) == [true; 2] && own.reach(&db) == [true; 2]);
         // The fast path caches both directions.
         (0..3).for_each(|_| drop((db.reach(&own), own.reach(&db))));
-        (Departed { db, addresses, number }, old)
+        (DeletedPod { db, addresses, number }, old)
     }
 
     /// Adds a new pod with the deleted pod's addresses, and asserts that no packets pass between it and `db`.
@@ -84,7 +84,7 @@ fn flows_end_with_their_pod() {
         let lab = Lab::up("t-inherit", &options.split(' ').collect::<Vec<_>>());
         isolate(&lab);
         for (number, node) in ["n1", "n2"].into_iter().enumerate() {
-            let (departed, old) = Departed::after_talking(&lab, node, number);
+            let (departed, old) = DeletedPod::after_talking(&lab, node, number);
             old.del();
             // The peer keeps sending after the agent's first conntrack cleanup.
             std::thread::sleep(MAX_DELAY);
@@ -101,8 +101,8 @@ fn flows_end_with_their_pod() {
 fn flows_end_with_their_pod_while_an_agent_is_down() {
     let lab = lab("t-inherit", "routed");
     isolate(&lab);
-    let (departed, old) = Departed::after_talking(&lab, "n2", 0);
-    let (staying, _pod) = Departed::after_talking(&lab, "n2", 1);
+    let (departed, old) = DeletedPod::after_talking(&lab, "n2", 0);
+    let (staying, _pod) = DeletedPod::after_talking(&lab, "n2", 1);
     lab.end_agent("n1", Signal::SIGKILL);
     old.del();
     let _new = departed.assert_nothing_is_inherited(&lab, "n2");
@@ -112,7 +112,7 @@ fn flows_end_with_their_pod_while_an_agent_is_down() {
     assert!(staying.is_tracked_on(&lab, "n1"), "the flow of a pod that stayed was deleted");
 
     // The pod's own agent is killed before it can delete anything.
-    let (departed, old) = Departed::after_talking(&lab, "n1", 2);
+    let (departed, old) = DeletedPod::after_talking(&lab, "n1", 2);
     old.del();
     lab.end_agent("n1", Signal::SIGKILL);
     lab.start_agent("n1");
@@ -125,7 +125,7 @@ fn flows_end_with_their_pod_when_another_node_borrows_its_address() {
         Lab::up("t-inherit", &["--preset", "calico", "--nodes", "2", "--pods", "0", "--family", "dual"]);
     isolate(&lab);
     for (number, [before, after]) in [["n1", "n2"], ["n2", "n1"]].into_iter().enumerate() {
-        let (departed, old) = Departed::after_talking(&lab, before, number);
+        let (departed, old) = DeletedPod::after_talking(&lab, before, number);
         old.del();
         let _new = departed.assert_nothing_is_inherited(&lab, after);
     }

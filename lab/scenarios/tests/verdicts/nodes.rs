@@ -11,7 +11,7 @@ use tartan_scenarios::{Lab, inside, wait_until};
 use crate::{add_pods, apply, connects, lab, only_from};
 
 /// Returns true if `tartan explain` on `n1` reports that the connection is allowed.
-fn explained(lab: &Lab, from: &str, to: &str, family: &str) -> bool {
+fn explain_allows(lab: &Lab, from: &str, to: &str, family: &str) -> bool {
     let answer = lab.verb("n1", &["explain", from, to, "--family", family]);
     assert!(answer.code < 2, "{answer:?}");
     answer.code == 0
@@ -45,14 +45,14 @@ fn nodes_show_the_addresses_that_policies_have_to_allow() {
     for (addresses, allowed) in [(shown, true), (texts(&node("n2")["addresses"]), false)] {
         apply(&lab, &rule(&addresses));
         for (address, family) in server.iter().zip(["ipv4", "ipv6"]) {
-            assert_eq!(explained(&lab, "node:n2", "web:80", family), allowed, "{addresses:?}");
+            assert_eq!(explain_allows(&lab, "node:n2", "web:80", family), allowed, "{addresses:?}");
             assert_eq!(connects(&caller, *address, 80), allowed, "{addresses:?}");
         }
     }
 }
 
 #[test]
-fn what_a_node_sends_in_a_pods_name_is_judged() {
+fn policies_apply_to_node_packets_with_a_pods_source_address() {
     let lab = lab("t-nodes", "routed");
     add_pods(&lab, &["server@n1", "friend@n1", "foe@n1"]);
     apply(&lab, &only_from("server", &["friend"]));
@@ -118,7 +118,7 @@ fn egress_policies_hold_towards_a_pods_own_node() {
                 "{attachment}: {node}"
             );
         }
-        assert!(!explained(&lab, "web", "node:n1:10250", "ipv4"));
+        assert!(!explain_allows(&lab, "web", "node:n1:10250", "ipv4"));
         // The node can still reach its pods, which kubelet's probes require.
         for address in lab.addresses("default/web") {
             assert!(connects(&lab.netns("n1"), address, 80), "{attachment}: {address}");
@@ -127,12 +127,12 @@ fn egress_policies_hold_towards_a_pods_own_node() {
         assert!(network.contains(r#""egressToNode":"policy""#), "{network}");
         apply(&lab, &network.replace(r#""egressToNode":"policy""#, r#""egressToNode":"allow""#));
         assert!(connects(&web, underlay(&lab, "n1"), 10250) && !connects(&web, underlay(&lab, "n2"), 10250));
-        assert!(explained(&lab, "web", "node:n1:10250", "ipv4"));
+        assert!(explain_allows(&lab, "web", "node:n1:10250", "ipv4"));
     }
 }
 
 #[test]
-fn a_network_of_before_there_was_the_choice_stays_open_and_says_so() {
+fn a_network_without_egress_to_node_reports_a_condition() {
     let lab = lab("t-nodes", "routed");
     add_pods(&lab, &["web@n1"]);
     let told = || lab.status("n1")["conditions"].to_string().contains("EgressToNodeNotJudged");

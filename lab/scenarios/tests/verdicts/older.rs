@@ -38,14 +38,14 @@ impl Download {
     }
 
     /// Returns true if data still arrives. Reads several times to get past data that was already buffered.
-    fn goes_on(&mut self) -> bool {
+    fn is_receiving(&mut self) -> bool {
         let mut buffer = [0; 4096];
         (0..3).all(|_| self.client.read(&mut buffer).is_ok_and(|read| read > 0))
     }
 }
 
 #[test]
-fn a_download_of_before_policy_is_judged_by_who_called() {
+fn connections_older_than_policy_are_evaluated_in_their_original_direction() {
     for attachment in ["routed", "bridge"] {
         let set = format!("attachment={attachment}");
         let args =
@@ -67,12 +67,12 @@ fn a_download_of_before_policy_is_judged_by_who_called() {
         // Deny all ingress to both pods. The downloads of `caller` must continue, because it is their client.
         apply(&lab, &format!("{}---\n{}", only_from("caller", &[]), only_from("shut", &[])));
         for (number, download) in allowed.iter_mut().enumerate() {
-            assert!(download.goes_on(), "{attachment}: download {number} ended");
+            assert!(download.is_receiving(), "{attachment}: download {number} ended");
         }
         thread::scope(|scope| {
             for (number, download) in refused.iter_mut().enumerate() {
                 scope.spawn(move || {
-                    let ends = holds_within(Duration::from_secs(5), || !download.goes_on());
+                    let ends = holds_within(Duration::from_secs(5), || !download.is_receiving());
                     assert!(ends, "{attachment}: download {number} was not cut");
                 });
             }

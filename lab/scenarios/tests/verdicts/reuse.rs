@@ -10,7 +10,7 @@ use tartan_scenarios::{Container, Lab, wait_until};
 
 use crate::{add_pods, apply, connects, lab, on_node, only_from};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Adds a pod of `app` on `n1` with the given addresses, or with allocated ones if `addresses` is empty.
 fn pod(lab: &Lab, number: usize, app: &str, addresses: &[IpAddr]) -> (Container, Vec<IpAddr>) {
@@ -31,7 +31,7 @@ fn an_address_that_is_used_again_inherits_no_rights() {
     let server = lab.addresses("default/server");
     let (friend, addresses) = pod(&lab, 1, "friend", &[]);
     // The server's node learns of a new pod shortly after its ADD.
-    wait_until("the friend is let in", PATIENCE, || reaches(&friend, &server) == [true; 2]);
+    wait_until("the friend is let in", WAIT_TIMEOUT, || reaches(&friend, &server) == [true; 2]);
     // Stop the agent on the server's node, so that it receives no more updates.
     let slow = Pid::from_raw(lab.agent("n2"));
     kill(slow, Signal::SIGSTOP).expect("it runs");
@@ -53,6 +53,6 @@ fn an_address_that_is_used_again_inherits_no_rights() {
     // An allowed pod with the same addresses reaches the server, since both nodes accept it.
     foe.del();
     let (friend, _) = pod(&lab, 3, "friend", &addresses);
-    wait_until("the friend is let in again", PATIENCE, || reaches(&friend, &server) == [true; 2]);
+    wait_until("the friend is let in again", WAIT_TIMEOUT, || reaches(&friend, &server) == [true; 2]);
     friend.del();
 }

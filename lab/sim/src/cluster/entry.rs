@@ -16,7 +16,7 @@ pub(super) fn key_of(update: &Update) -> Option<EntryKey> {
 }
 
 /// Returns the update that reports the deletion of an entry.
-pub(super) fn absence(key: &EntryKey) -> Update {
+pub(super) fn deletion_update(key: &EntryKey) -> Update {
     match key.clone() {
         EntryKey::EgressToNode(name) => Update::EgressToNode(name, None),
         EntryKey::Transport(name) => Update::Transport(name, None),

@@ -29,7 +29,7 @@ use state::{Reachability, State};
 const LEASE: Duration = Duration::from_secs(15);
 /// Initial offset of the simulated clock from the real one. It ensures that any deadline set to `Instant::now()` is already
 /// due.
-const AHEAD: Duration = Duration::from_secs(3600);
+const CLOCK_OFFSET: Duration = Duration::from_secs(3600);
 
 /// An in-memory cluster backend that several test agents share.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ pub struct Traffic {
 
 impl Default for MemoryCluster {
     fn default() -> MemoryCluster {
-        MemoryCluster(Arc::new(Mutex::new(State::new(Instant::now() + AHEAD))))
+        MemoryCluster(Arc::new(Mutex::new(State::new(Instant::now() + CLOCK_OFFSET))))
     }
 }
 

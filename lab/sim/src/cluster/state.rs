@@ -14,7 +14,7 @@ use tartand::cluster::{
 };
 use tartand::node::Identity;
 
-use super::entry::{absence, key_of};
+use super::entry::{deletion_update, key_of};
 use super::{LEASE, Traffic};
 
 /// Whether agents can reach the cluster.
@@ -35,7 +35,7 @@ pub(super) enum Write {
 }
 
 /// The cluster's record of a connected agent.
-struct Listener {
+struct ConnectedAgent {
     name: NodeName,
     events: EventSink,
     takes_over: bool,
@@ -72,7 +72,7 @@ pub(super) struct State {
     entries: BTreeMap<EntryKey, Update>,
     pub(super) objects: BTreeMap<EntryKey, Object>,
     leases: BTreeMap<NodeName, Lease>,
-    agents: BTreeMap<NodeId, Listener>,
+    agents: BTreeMap<NodeId, ConnectedAgent>,
 }
 
 impl State {
@@ -95,7 +95,7 @@ impl State {
     }
 
     pub(super) fn connect(&mut self, identity: &Identity, events: EventSink, takes_over: bool) {
-        let agent = Listener {
+        let agent = ConnectedAgent {
             name: identity.name.clone(),
             events,
             takes_over,
@@ -162,7 +162,7 @@ impl State {
         self.objects.remove(key);
         let is_there = self.entries.remove(key).is_some();
         if is_there {
-            self.report_to_all(|| ClusterEvent::Update(absence(key)));
+            self.report_to_all(|| ClusterEvent::Update(deletion_update(key)));
         }
         is_there
     }

@@ -20,7 +20,7 @@ use machine::{Machine, Place};
 /// The name of the link to the other nodes.
 const UPLINK: &str = "eth0";
 /// Name of the file that represents the node's own network namespace.
-const OWN: &str = "node";
+const NODE_NETNS_FILE: &str = "node";
 
 /// The test's handle to a node's simulated kernel. It outlives the node's agent.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ impl FakeNode {
     /// Creates a kernel that has an uplink with `address` and no Tartan objects. Files in `folder` represent the network
     /// namespaces.
     pub fn new(folder: &Path, address: InterfaceAddress) -> FakeNode {
-        let own = File::create(folder.join(OWN)).expect("the folder can be written");
+        let own = File::create(folder.join(NODE_NETNS_FILE)).expect("the folder can be written");
         let own = netns::id(own.as_fd()).expect("a file has an id");
         let uplink = Uplink {
             name: UPLINK.parse().expect("a name"),
@@ -84,7 +84,7 @@ impl FakeNode {
 
     /// Opens the node's own network namespace.
     pub fn open_own_netns(&self) -> OwnedFd {
-        File::open(self.folder.join(OWN)).expect("it is there").into()
+        File::open(self.folder.join(NODE_NETNS_FILE)).expect("it is there").into()
     }
 
     /// Simulates another program moving a link from the node into a pod's network namespace and bringing it up.

@@ -15,17 +15,17 @@ use tartan_gossip::{Charter, Input, MeshId, NUMBERS, Output, Own, Start};
 use tartan_model::NodeId;
 
 use crate::random::Random;
-pub use node::{Happening, MeshNode};
+pub use node::{MeshNode, NodeEvent};
 
 /// UDP port of the mesh protocol.
 const PORT: u16 = 8474;
 /// Bytes that encryption and the UDP and IP headers add to a message.
 const OVERHEAD: usize = 42 + 28;
 /// Maximum number of events at one simulated instant. More than this indicates an endless loop.
-const RESTLESS: usize = 1_000_000;
+const MAX_EVENTS_PER_INSTANT: usize = 1_000_000;
 
 /// A message in flight: arrival time, sequence number, sender, receiver and payload.
-type Flight = Reverse<(Duration, u64, usize, usize, Vec<u8>)>;
+type InFlightMessage = Reverse<(Duration, u64, usize, usize, Vec<u8>)>;
 
 /// The nodes of a simulated mesh, and the network between them.
 pub struct MeshSimulation {
@@ -39,7 +39,7 @@ pub struct MeshSimulation {
     pub random: Random,
     now: Duration,
     charter: Charter,
-    wire: BinaryHeap<Flight>,
+    wire: BinaryHeap<InFlightMessage>,
     timers: BinaryHeap<Reverse<(Duration, usize)>>,
     /// Pairs of nodes that cannot reach each other, with the smaller index first.
     cuts: BTreeSet<(usize, usize)>,
@@ -213,8 +213,8 @@ impl MeshSimulation {
         let forgotten = self.node(node);
         let (name, wall_ms) = (forgotten.own.name.clone(), forgotten.now(now).wall_ms);
         self.input(by, Input::Forget { ticket, node: name, is_forced });
-        let is_done = |it: &Happening| matches!(it, Happening::Answered(of, Ok(_)) if *of == ticket);
-        if self.node(by).happenings.iter().any(is_done) {
+        let is_done = |it: &NodeEvent| matches!(it, NodeEvent::Answered(of, Ok(_)) if *of == ticket);
+        if self.node(by).reported_events.iter().any(is_done) {
             self.node(node).forgotten_ms = Some(wall_ms);
         }
     }
@@ -240,7 +240,7 @@ impl MeshSimulation {
             letters.extend(letter);
             inputs.extend(more);
         }
-        sender.note_forgetting();
+        sender.detect_rejoin();
         self.count = count;
         letters.into_iter().for_each(|(to, bytes)| self.post(node, to, bytes));
         inputs.into_iter().for_each(|input| self.input(node, input));
@@ -304,7 +304,7 @@ impl MeshSimulation {
             let next = message.into_iter().chain(timer).min().filter(|next| *next <= end);
             let Some(next) = next else { return };
             calls = if next > self.now { 0 } else { calls + 1 };
-            assert!(calls < RESTLESS, "the nodes do not become idle");
+            assert!(calls < MAX_EVENTS_PER_INSTANT, "the nodes do not become idle");
             self.now = self.now.max(next);
             if message == Some(next) {
                 self.deliver();

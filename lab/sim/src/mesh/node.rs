@@ -17,7 +17,7 @@ const BLOCK: &str = "block/pods/";
 
 /// An event that the mesh has reported to its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Happening {
+pub enum NodeEvent {
     /// The answer to the input with this ticket.
     Answered(u64, Result<Answer, Refusal>),
     /// Another machine has the node's name.
@@ -37,7 +37,7 @@ pub struct MeshNode {
     /// The node's gossip state. `None` while the agent is not running.
     pub mesh: Option<Mesh>,
     /// All events that the mesh has reported, oldest first.
-    pub happenings: Vec<Happening>,
+    pub reported_events: Vec<NodeEvent>,
     /// The ring numbers in whose blocks the node has pods. The value is true if the node owns that number.
     pub pods: BTreeMap<u16, bool>,
     /// Ring numbers in which duplicate addresses are tolerated, because the node was forgotten while its pods there kept
@@ -72,7 +72,7 @@ impl MeshNode {
             own,
             address,
             mesh: None,
-            happenings: Vec::new(),
+            reported_events: Vec::new(),
             pods: BTreeMap::new(),
             excused: BTreeSet::new(),
             forgotten_ms: None,
@@ -116,7 +116,8 @@ impl MeshNode {
         };
         let mut bytes = [0; 32];
         bytes.iter_mut().zip(seed.to_le_bytes()).for_each(|(byte, seed)| *byte = seed);
-        let mesh = Mesh::new(self.own.clone(), start, bytes, self.now(moment)).expect("the saved state is valid");
+        let mesh =
+            Mesh::new(self.own.clone(), start, bytes, self.now(moment)).expect("the saved state is valid");
         let mesh = self.mesh.insert(mesh);
         let mut outputs = mesh.take_outputs();
         // Until the mesh confirms that this node owns a number, it may belong to another node.
@@ -225,13 +226,13 @@ impl MeshNode {
                     inputs.push(Input::Put { key: format!("{BLOCK}{number}"), value: Some(value) });
                     inputs.push(self.guests());
                 }
-                self.happenings.push(Happening::Answered(ticket, answer));
+                self.reported_events.push(NodeEvent::Answered(ticket, answer));
             }
             // The simulated network has no NAT, so these outputs occur only after an address change.
             Output::Offer(..) | Output::Fetch(..) | Output::Seen(_) => {}
-            Output::NameTaken(_) => self.happenings.push(Happening::NameTaken),
-            Output::LoanAsked { loan, .. } => self.happenings.push(Happening::LoanAsked(loan)),
-            Output::LoanEnded { address, .. } => self.happenings.push(Happening::LoanEnded(address)),
+            Output::NameTaken(_) => self.reported_events.push(NodeEvent::NameTaken),
+            Output::LoanAsked { loan, .. } => self.reported_events.push(NodeEvent::LoanAsked(loan)),
+            Output::LoanEnded { address, .. } => self.reported_events.push(NodeEvent::LoanEnded(address)),
             Output::BarrierAsked(barrier) => inputs.push(Input::Settled { barrier, reasons: Vec::new() }),
         }
         (None, inputs)
@@ -244,7 +245,7 @@ impl MeshNode {
 
     /// Detects that a forgotten node has rejoined. Its pods in other nodes' blocks may have duplicate addresses, so those
     /// numbers are added to `excused`.
-    pub(super) fn note_forgetting(&mut self) {
+    pub(super) fn detect_rejoin(&mut self) {
         let Some(forgotten_ms) = self.forgotten_ms else { return };
         let Some(mesh) = &self.mesh else { return };
         let status = mesh.status();

@@ -8,20 +8,20 @@ use crate::mesh::{codes, mesh, put, value};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Long enough for a node to run its periodic cleanup once, and to record that all members are alive.
-const CLEANING: Duration = Duration::from_secs(750);
+const CLEANUP_TIME: Duration = Duration::from_secs(750);
 
 fn a_week_passes(mesh: &mut MeshSimulation) {
     (0..mesh.nodes.len()).for_each(|node| mesh.skip_days(node, 8));
-    mesh.run(CLEANING);
+    mesh.run(CLEANUP_TIME);
 }
 
 #[test]
-fn what_either_side_did_during_a_long_partition_holds_afterwards() {
+fn changes_on_both_sides_survive_a_long_partition() {
     for sides in [[true, false].as_slice(), &[true, false, false], &[true, true, false, false]] {
         for restarts in [false, true] {
             let (mut mesh, last) = (mesh(sides.len(), 1), sides.len() - 1);
             ["policy/a/one", "policy/a/two"].iter().for_each(|key| put(&mut mesh, 0, key, Some("old")));
-            mesh.run(CLEANING);
+            mesh.run(CLEANUP_TIME);
             mesh.divide(sides);
             mesh.run(20 * SECOND);
             for (node, deleted, early) in
@@ -53,11 +53,11 @@ fn what_either_side_did_during_a_long_partition_holds_afterwards() {
 fn a_node_names_the_objects_that_it_removes_after_a_long_absence() {
     let mut mesh = mesh(3, 1);
     put(&mut mesh, 2, "policy/a/b", Some("x"));
-    mesh.run(2 * CLEANING);
+    mesh.run(2 * CLEANUP_TIME);
     mesh.kill(2);
     mesh.forget(0, 2, true);
     put(&mut mesh, 0, "policy/a/b", None);
-    mesh.run(CLEANING);
+    mesh.run(CLEANUP_TIME);
     a_week_passes(&mut mesh);
     mesh.start(2);
     mesh.run(20 * SECOND);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tartan_gossip::{Answer, Input, MemberState, Refusal};
 use tartan_model::NetworkName;
-use tartan_sim::{Happening, MeshNode, MeshSimulation};
+use tartan_sim::{MeshNode, MeshSimulation, NodeEvent};
 
 use crate::costs::Cost;
 
@@ -75,7 +75,7 @@ fn check(mesh: &MeshSimulation, seed: u64) {
 }
 
 /// Applies a random action to a random node: claim or release a number, kill the agent, cut the power, add a node, or restart.
-fn disturb(mesh: &mut MeshSimulation) {
+fn apply_random_action(mesh: &mut MeshSimulation) {
     let node = mesh.random.below(mesh.nodes.len());
     let is_running = mesh.nodes[node].mesh.is_some();
     match mesh.random.below(20) {
@@ -131,7 +131,7 @@ fn lose(mesh: &mut MeshSimulation) {
 
 /// Runs one random sequence of faults and partitions, and checks that no address is duplicated and all claims are answered in
 /// the end. If `is_wild`, nodes are also forgotten by force.
-fn live(seed: u64, is_wild: bool) {
+fn run_random_faults(seed: u64, is_wild: bool) {
     let mut mesh = MeshSimulation::found(seed);
     for node in 0..4 {
         mesh.claim(node);
@@ -143,7 +143,7 @@ fn live(seed: u64, is_wild: bool) {
         let sides: Vec<bool> = (0..MAX_NODES).map(|_| mesh.random.percent(40)).collect();
         mesh.divide(&sides);
         for _ in 0..5 {
-            disturb(&mut mesh);
+            apply_random_action(&mut mesh);
             if is_wild && mesh.random.percent(10) {
                 let [by, node] = [(); 2].map(|()| mesh.random.below(mesh.nodes.len()));
                 if mesh.nodes[by].mesh.is_some() {
@@ -180,13 +180,13 @@ fn live(seed: u64, is_wild: bool) {
 }
 
 #[test]
-fn no_address_is_given_twice() {
-    for_each_seed(runs(), |seed| live(seed, false));
+fn no_address_is_allocated_twice() {
+    for_each_seed(runs(), |seed| run_random_faults(seed, false));
 }
 
 #[test]
-fn no_address_is_given_twice_among_nodes_that_nobody_forgot() {
-    for_each_seed(runs() / 2, |seed| live(seed, true));
+fn no_address_is_allocated_twice_among_nodes_never_forgotten() {
+    for_each_seed(runs() / 2, |seed| run_random_faults(seed, true));
 }
 
 /// Returns the codes of the notes that a node shows to the user.
@@ -205,7 +205,7 @@ pub(crate) fn put(mesh: &mut MeshSimulation, node: usize, key: &str, value: Opti
 }
 
 #[test]
-fn of_two_versions_made_in_a_partition_one_is_kept_and_the_other_named() {
+fn a_write_conflict_after_a_partition_keeps_one_version_and_is_reported() {
     let mut mesh = mesh(5, 1);
     put(&mut mesh, 0, "network/blue", Some("0"));
     mesh.run(SECOND);
@@ -231,7 +231,7 @@ fn of_two_versions_made_in_a_partition_one_is_kept_and_the_other_named() {
 }
 
 #[test]
-fn what_was_deleted_does_not_come_back_with_a_node_that_was_off_for_a_week() {
+fn a_node_that_was_off_for_a_week_does_not_restore_deleted_objects() {
     let mut mesh = mesh(3, 1);
     // A node's own writes are durable, so they survive the power loss.
     put(&mut mesh, 2, "policy/a/b", Some("x"));
@@ -251,7 +251,7 @@ fn what_was_deleted_does_not_come_back_with_a_node_that_was_off_for_a_week() {
 }
 
 #[test]
-fn a_record_that_no_disk_takes_is_kept_by_nobody() {
+fn a_record_with_an_invalid_key_is_not_stored() {
     let mut mesh = mesh(2, 1);
     let longest = format!("policy/{}", "x".repeat(498));
     put(&mut mesh, 0, &longest, Some("x"));
@@ -271,7 +271,7 @@ fn a_second_machine_with_a_name_that_is_taken_is_refused() {
     mesh.run(10 * SECOND);
     assert_eq!(codes(&mesh, namesake), ["NameInUse"]);
     assert_eq!((mesh.nodes[namesake].waiting(), mesh.nodes[namesake].is_member()), (1, false));
-    assert!(mesh.nodes[1].is_member() && !mesh.nodes[1].happenings.contains(&Happening::NameTaken));
+    assert!(mesh.nodes[1].is_member() && !mesh.nodes[1].reported_events.contains(&NodeEvent::NameTaken));
     // The second machine gets the name when the first one is down.
     mesh.lose_power(1);
     mesh.run(15 * SECOND);
@@ -279,7 +279,7 @@ fn a_second_machine_with_a_name_that_is_taken_is_refused() {
 }
 
 #[test]
-fn nodes_at_the_ends_of_a_chain_count_together() {
+fn a_recount_includes_nodes_that_are_not_directly_connected() {
     let mut mesh = mesh(4, 1);
     mesh.cut(0, 2);
     mesh.lose_power(3);
@@ -297,7 +297,7 @@ fn nodes_at_the_ends_of_a_chain_count_together() {
 }
 
 #[test]
-fn a_node_does_not_take_back_blocks_that_it_has_lost_because_others_know_them_as_its_own() {
+fn a_node_does_not_reclaim_lost_blocks_from_stale_records_of_its_peers() {
     for loses_disk in [false, true] {
         let mut mesh = mesh(3, 1);
         // Claim a second number, because a node keeps its home number even after a power loss.
@@ -329,8 +329,8 @@ fn a_forgotten_node_comes_back_and_its_pods_stay() {
             mesh.run(10 * SECOND);
         }
         mesh.forget(0, 3, false);
-        let refusal = mesh.nodes[0].happenings.last().unwrap().clone();
-        assert_eq!(matches!(refusal, Happening::Answered(_, Err(Refusal::Alive(_)))), is_alive);
+        let refusal = mesh.nodes[0].reported_events.last().unwrap().clone();
+        assert_eq!(matches!(refusal, NodeEvent::Answered(_, Err(Refusal::Alive(_)))), is_alive);
         if is_alive {
             mesh.forget(0, 3, true);
         } else {
@@ -350,12 +350,12 @@ fn a_forgotten_node_comes_back_and_its_pods_stay() {
 }
 
 #[test]
-fn who_waits_for_a_number_gets_one_soon_after_another_node_gives_it_up() {
+fn a_waiting_claim_is_granted_soon_after_another_node_releases_a_number() {
     const TICKET: u64 = 1 << 40;
     let claim = Input::Claim { ticket: TICKET, wanted: 0, below: 4 };
     let is_served = |mesh: &MeshSimulation, node: usize| {
-        let mut happenings = mesh.nodes[node].happenings.iter();
-        happenings.any(|it| matches!(it, Happening::Answered(TICKET, Ok(Answer::Number(..4)))))
+        let mut reported_events = mesh.nodes[node].reported_events.iter();
+        reported_events.any(|it| matches!(it, NodeEvent::Answered(TICKET, Ok(Answer::Number(..4)))))
     };
     for leaves in [false, true] {
         let mut mesh = mesh(3, 1);
@@ -382,7 +382,7 @@ fn who_waits_for_a_number_gets_one_soon_after_another_node_gives_it_up() {
 }
 
 #[test]
-fn the_records_of_a_dead_node_go_when_it_is_forgotten() {
+fn forgetting_a_dead_node_removes_its_records() {
     let mut mesh = mesh(3, 1);
     let key = format!("node/{}", mesh.nodes[2].own.node);
     mesh.lose_power(2);
@@ -394,7 +394,7 @@ fn the_records_of_a_dead_node_go_when_it_is_forgotten() {
 }
 
 #[test]
-fn the_records_of_a_node_that_has_lost_its_disk_go_once_it_is_back() {
+fn old_records_are_removed_when_a_node_returns_with_an_empty_disk() {
     let mut mesh = mesh(3, 1);
     let key = format!("node/{}", mesh.nodes[2].own.node);
     assert!((0..3).all(|node| value(&mesh, node, &key).is_some()));
@@ -409,9 +409,9 @@ fn the_records_of_a_node_that_has_lost_its_disk_go_once_it_is_back() {
 }
 
 #[test]
-fn a_node_knows_that_it_hears_nobody() {
+fn a_node_detects_that_it_is_isolated() {
     let mut mesh = mesh(3, 1);
-    let alone = |mesh: &MeshSimulation| [0, 1, 2].map(|node| mesh.nodes[node].mesh().hears_nobody());
+    let alone = |mesh: &MeshSimulation| [0, 1, 2].map(|node| mesh.nodes[node].mesh().is_isolated_from_mesh());
     assert_eq!(alone(&mesh), [false; 3]);
     mesh.divide(&[true, false, false]);
     mesh.run(20 * SECOND);
@@ -421,7 +421,7 @@ fn a_node_knows_that_it_hears_nobody() {
 }
 
 #[test]
-fn after_a_power_cut_the_others_go_on_once_the_machine_that_stays_off_is_forgotten() {
+fn claims_succeed_after_a_power_cut_once_the_missing_node_is_forgotten() {
     let mut mesh = mesh(5, 1);
     (0..5).for_each(|node| mesh.lose_power(node));
     (0..4).for_each(|node| mesh.start(node));
@@ -444,24 +444,24 @@ fn an_address_is_lent_and_given_back() {
     for (ticket, is_granted) in [(1 << 40, false), (1 << 41, true)] {
         mesh.input(2, borrow(ticket));
         mesh.run(SECOND / 10);
-        let Some(Happening::LoanAsked(loan)) = mesh.nodes[1].happenings.last().cloned() else {
+        let Some(NodeEvent::LoanAsked(loan)) = mesh.nodes[1].reported_events.last().cloned() else {
             panic!("the owner was not asked")
         };
         mesh.input(1, Input::Lend { loan, is_granted });
         mesh.run(SECOND / 10);
-        let Some(Happening::Answered(of, answer)) = mesh.nodes[2].happenings.last() else {
+        let Some(NodeEvent::Answered(of, answer)) = mesh.nodes[2].reported_events.last() else {
             panic!("there is no answer")
         };
         assert_eq!((*of, answer == &Ok(Answer::Done)), (ticket, is_granted));
     }
     // The borrower never used the lent address, so the loan ends.
-    let ended = Happening::LoanEnded(address);
-    let is_back = |mesh: &MeshSimulation| mesh.nodes[1].happenings.contains(&ended);
+    let ended = NodeEvent::LoanEnded(address);
+    let is_back = |mesh: &MeshSimulation| mesh.nodes[1].reported_events.contains(&ended);
     assert!(mesh.wait(90 * SECOND, is_back).is_some());
-    mesh.nodes[1].happenings.clear();
+    mesh.nodes[1].reported_events.clear();
     mesh.input(2, borrow(1 << 42));
     mesh.run(SECOND / 10);
-    let Some(Happening::LoanAsked(loan)) = mesh.nodes[1].happenings.last().cloned() else {
+    let Some(NodeEvent::LoanAsked(loan)) = mesh.nodes[1].reported_events.last().cloned() else {
         panic!("the owner was not asked")
     };
     mesh.input(1, Input::Lend { loan, is_granted: true });
@@ -469,7 +469,7 @@ fn an_address_is_lent_and_given_back() {
     // After a restart, the owner's agent is notified of the loan again, and later of its end.
     mesh.kill(1);
     mesh.start(1);
-    assert!(matches!(mesh.nodes[1].happenings.last(), Some(Happening::LoanAsked(_))));
+    assert!(matches!(mesh.nodes[1].reported_events.last(), Some(NodeEvent::LoanAsked(_))));
     mesh.input(2, Input::Return { number, network, address });
     mesh.run(12 * SECOND);
     assert!(is_back(&mesh));
@@ -484,16 +484,16 @@ fn an_address_that_two_nodes_ask_for_at_once_is_lent_to_one() {
         mesh.input(node, Input::Borrow { ticket: 1 << 40, number, network: network.clone(), address });
     }
     mesh.run(SECOND / 10);
-    let loan = |happening: &Happening| match happening {
-        Happening::LoanAsked(loan) => Some(*loan),
+    let loan = |happening: &NodeEvent| match happening {
+        NodeEvent::LoanAsked(loan) => Some(*loan),
         _ => None,
     };
-    let loans: Vec<u64> = mesh.nodes[1].happenings.iter().filter_map(loan).collect();
+    let loans: Vec<u64> = mesh.nodes[1].reported_events.iter().filter_map(loan).collect();
     assert_eq!(loans.len(), 2);
     loans.into_iter().for_each(|loan| mesh.input(1, Input::Lend { loan, is_granted: true }));
     mesh.run(SECOND / 10);
-    let answer = Happening::Answered(1 << 40, Ok(Answer::Done));
-    let having = [2, 3].into_iter().filter(|node| mesh.nodes[*node].happenings.contains(&answer));
+    let answer = NodeEvent::Answered(1 << 40, Ok(Answer::Done));
+    let having = [2, 3].into_iter().filter(|node| mesh.nodes[*node].reported_events.contains(&answer));
     assert_eq!(having.count(), 1);
 }
 
@@ -504,8 +504,8 @@ fn a_barrier_ends_when_every_living_member_has_the_objects() {
     put(&mut mesh, 0, "network/blue", Some("0"));
     mesh.input(0, Input::Barrier { ticket: 1 << 40 });
     mesh.run(3 * SECOND);
-    let answer = Happening::Answered(1 << 40, Ok(Answer::Done));
-    assert!(mesh.nodes[0].happenings.contains(&answer));
+    let answer = NodeEvent::Answered(1 << 40, Ok(Answer::Done));
+    assert!(mesh.nodes[0].reported_events.contains(&answer));
     assert!((0..5).all(|node| value(&mesh, node, "network/blue").is_some()));
 }
 
@@ -514,14 +514,14 @@ fn a_node_that_leaves_is_no_member_and_its_numbers_come_back() {
     let mut mesh = mesh(3, 1);
     mesh.input(2, Input::Leave { ticket: 1 << 40 });
     mesh.run(SECOND);
-    assert!(mesh.nodes[2].happenings.contains(&Happening::Answered(1 << 40, Ok(Answer::Done))));
+    assert!(mesh.nodes[2].reported_events.contains(&NodeEvent::Answered(1 << 40, Ok(Answer::Done))));
     let members = mesh.nodes[0].mesh().status().members;
     let left = members.iter().find(|member| member.name.as_str() == "n2").unwrap();
     assert_eq!(left.state, MemberState::Forgotten);
 }
 
 #[test]
-fn many_nodes_cost_each_no_more_than_ten_and_hear_of_a_newcomer_at_once() {
+fn a_large_mesh_has_low_traffic_per_node_and_fast_joins() {
     let [few, many] = [10, many()].map(Cost::of);
     // Twice the traffic is a strict limit: the logarithm of the node count more than doubles.
     assert!(many.bytes < 2 * few.bytes, "{} bytes a second with 10 nodes, {}", few.bytes, many.bytes);

@@ -239,7 +239,7 @@ impl State {
             }
             return Answer::Watch { kind, selection, from, list: None };
         }
-        if is_watch && self.faults.lists_apart {
+        if is_watch && self.faults.rejects_streaming_lists {
             return error(422, "Invalid", "resourceVersionMatch: Forbidden: it is forbidden for watch");
         }
         let objects: &Objects = self.faults.old.as_ref().unwrap_or(&self.objects);

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use super::{Shared, put, woken};
 use crate::wait_until;
 use tartan_store::{Store, StoreError};
@@ -16,7 +16,7 @@ fn is_over(store: &dyn Store) -> bool {
     store.leases().unwrap()[0].expires_in.is_none()
 }
 
-pub fn a_living_lease_keeps_others_out_until_released(place: &impl Shared) {
+pub fn an_active_lease_blocks_other_holders_until_released(place: &impl Shared) {
     let (one, other) = (place.instance(), place.instance());
     one.take_lease("node/n1", "id-1", LONG, false).unwrap();
     one.take_lease("node/n1", "id-1", LONG, false).unwrap();
@@ -38,7 +38,7 @@ pub fn a_living_lease_keeps_others_out_until_released(place: &impl Shared) {
     other.take_lease("node/n1", "id-2", LONG, false).unwrap();
 }
 
-pub fn force_takes_it_and_the_old_holder_learns(place: &impl Shared) {
+pub fn a_forced_takeover_makes_the_old_holder_lose_the_lease(place: &impl Shared) {
     let (one, other) = (place.instance(), place.instance());
     one.take_lease("node/n1", "id-1", LONG, false).unwrap();
     other.take_lease("node/n1", "id-2", LONG, true).unwrap();
@@ -50,20 +50,20 @@ pub fn force_takes_it_and_the_old_holder_learns(place: &impl Shared) {
     assert!(matches!(other.renew_lease("node/n1", "id-2", LONG), Err(StoreError::LeaseLost { .. })));
 }
 
-pub fn an_old_lease_is_over_and_may_be_taken_or_renewed(place: &impl Shared) {
+pub fn an_expired_lease_can_be_taken_or_renewed(place: &impl Shared) {
     let (one, other) = (place.instance(), place.instance());
     one.take_lease("n1", "id-1", place.brief(), false).unwrap();
     assert!(!is_over(&*one));
-    wait_until("the lease expires", PATIENCE, || is_over(&*other));
+    wait_until("the lease expires", WAIT_TIMEOUT, || is_over(&*other));
     assert_eq!(one.leases().unwrap()[0].holder, "id-1");
     one.renew_lease("n1", "id-1", place.brief()).unwrap();
     assert!(matches!(other.take_lease("n1", "id-2", LONG, false), Err(StoreError::Held { .. })));
-    wait_until("the lease expires again", PATIENCE, || is_over(&*other));
+    wait_until("the lease expires again", WAIT_TIMEOUT, || is_over(&*other));
     other.take_lease("n1", "id-2", LONG, false).unwrap();
     assert!(matches!(one.renew_lease("n1", "id-1", LONG), Err(StoreError::LeaseLost { .. })));
 }
 
-pub fn renewing_keeps_it_alive_makes_no_revision_and_wakes_nobody(place: &impl Shared) {
+pub fn renewing_extends_a_lease_without_a_revision_or_watch_event(place: &impl Shared) {
     let (one, other) = (place.instance(), place.instance());
     put(&*one, "a", "");
     one.take_lease("n1", "id-1", place.brief(), false).unwrap();
@@ -79,10 +79,10 @@ pub fn renewing_keeps_it_alive_makes_no_revision_and_wakes_nobody(place: &impl S
     assert!(!is_over(&*one));
 }
 
-pub fn one_of_many_takes_an_old_lease(place: &impl Shared) {
+pub fn only_one_contender_takes_an_expired_lease(place: &impl Shared) {
     let first = place.instance();
     first.take_lease("n1", "dead", place.brief(), false).unwrap();
-    wait_until("the lease expires", PATIENCE, || is_over(&*first));
+    wait_until("the lease expires", WAIT_TIMEOUT, || is_over(&*first));
     let takers = 8;
     let won = thread::scope(|scope| {
         let threads: Vec<_> = (0..takers)

@@ -12,7 +12,7 @@ pub fn put_if(store: &dyn Store, key: &str, value: &[u8], expect: Expect) -> Res
     store.put(key, value, expect, Durability::Crash)
 }
 
-pub fn what_was_put_is_read_by_another_instance(place: &impl Shared) {
+pub fn a_write_is_visible_to_another_instance(place: &impl Shared) {
     let (one, other) = (place.instance(), place.instance());
     assert_eq!(other.get("node/n1").unwrap(), None);
     let revision = one.put("node/n1", b"\0\xff", Expect::Absent, Durability::Power).unwrap();
@@ -23,7 +23,7 @@ pub fn what_was_put_is_read_by_another_instance(place: &impl Shared) {
     assert_eq!((listing.entries, listing.revision), (vec![entry], revision));
 }
 
-pub fn the_first_node_that_asks_decides_about_the_clusters_id(place: &impl Shared) {
+pub fn the_first_node_sets_the_cluster_id(place: &impl Shared) {
     let (one, other) = (place.instance(), place.instance());
     assert_eq!(tartan_store::cluster_id(&*one, "first").unwrap(), "first");
     assert_eq!(tartan_store::cluster_id(&*other, "second").unwrap(), "first");
@@ -55,7 +55,7 @@ pub fn a_prefix_is_taken_literally_and_in_key_order(place: &impl Shared) {
     assert_eq!(keys("").len(), 8, "all but the private one");
 }
 
-pub fn a_failed_expectation_changes_nothing_and_says_what_is_there(place: &impl Shared) {
+pub fn a_conflict_changes_nothing_and_reports_the_current_revision(place: &impl Shared) {
     let store = place.instance();
     let nowhere = put_if(&*store, "a", b"1", Expect::Revision(Revision(7))).unwrap_err();
     assert!(matches!(&nowhere, StoreError::Conflict { key, found: None } if key == "a"));
@@ -134,7 +134,7 @@ pub fn keys_and_values_out_of_bounds_are_refused_and_the_largest_are_kept(place:
     );
 }
 
-pub fn who_lost_a_lease_writes_nothing_in_its_name(place: &impl Shared) {
+pub fn a_former_holder_cannot_write_under_a_lost_lease(place: &impl Shared) {
     let (store, term) = (place.instance(), Duration::from_secs(60));
     let [me, other] = ["me", "other"].map(|holder| Holder { lease: "n1", holder });
     let put = |holder, value: &[u8]| store.put_as(holder, "a", value, Expect::Any, Durability::Crash);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use super::{Ended, PATIENCE, Shared, put, woken};
+use super::{Ended, Shared, WAIT_TIMEOUT, put, woken};
 use crate::wait_until;
 use tartan_store::{Change, Expect, Revision, Store, StoreError, Watch};
 
@@ -20,7 +20,7 @@ pub fn keys(changes: &[Change]) -> Vec<&str> {
 /// Returns a watch on all keys from the current revision, with its initial wakeup already consumed.
 pub fn quiet_watch(store: &dyn Store) -> Box<dyn Watch> {
     let mut watch = store.watch("", store.list("").unwrap().revision).unwrap();
-    assert!(woken(&*watch, PATIENCE), "a new watch is readable");
+    assert!(woken(&*watch, WAIT_TIMEOUT), "a new watch is readable");
     assert_eq!(watch.changes().unwrap(), []);
     assert!(!woken(&*watch, Duration::ZERO));
     watch
@@ -30,13 +30,13 @@ pub fn another_instance_sees_the_last_state_of_each_key_in_order(place: &impl Sh
     let (writer, reader) = (place.instance(), place.instance());
     let mut watch = quiet_watch(&*reader);
     put(&*writer, "a", "1");
-    assert!(woken(&*watch, PATIENCE));
+    assert!(woken(&*watch, WAIT_TIMEOUT));
     put(&*writer, "b", "1");
     let a = put(&*writer, "a", "2");
     put(&*writer, "c", "1");
     let c = writer.delete("c", Expect::Any).unwrap().unwrap();
     let mut changes = Vec::new();
-    wait_until("all changes arrive", PATIENCE, || {
+    wait_until("all changes arrive", WAIT_TIMEOUT, || {
         changes.extend(watch.changes().unwrap());
         changes.iter().any(|change| change.revision() == c)
     });
@@ -62,11 +62,11 @@ pub fn a_watch_sees_its_own_instance_and_only_its_prefix(place: &impl Shared) {
     put(&*store, "node/n1", "");
     put(&*store, "pod/a", "");
     put(&*store, "pod0", "");
-    wait_until("the key is reported", PATIENCE, || keys(&watch.changes().unwrap()) == ["pod/a"]);
+    wait_until("the key is reported", WAIT_TIMEOUT, || keys(&watch.changes().unwrap()) == ["pod/a"]);
     assert_quiet(&mut *watch);
 }
 
-pub fn what_changes_nothing_wakes_nobody(place: &impl Shared) {
+pub fn a_write_without_effect_wakes_no_watch(place: &impl Shared) {
     let (writer, reader) = (place.instance(), place.instance());
     let watch = quiet_watch(&*reader);
     assert_eq!(writer.delete("nothing", Expect::Any).unwrap(), None);
@@ -99,7 +99,7 @@ pub fn a_listing_and_a_watch_from_its_revision_miss_nothing(place: &impl Shared)
         for (mut watch, listing) in followers {
             let mut known: BTreeMap<_, _> =
                 listing.entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
-            wait_until("all changes are reported", PATIENCE, || {
+            wait_until("all changes are reported", WAIT_TIMEOUT, || {
                 let changes = watch.changes().unwrap();
                 assert!(changes.is_sorted_by_key(Change::revision));
                 for change in changes {
@@ -119,7 +119,7 @@ pub fn a_sleeping_reader_is_woken_for_every_write(place: &impl Shared) {
         let seen = scope.spawn(move || {
             let mut last = String::new();
             while last != WRITES.to_string() {
-                assert!(woken(&*watch, PATIENCE), "not woken after {last:?}");
+                assert!(woken(&*watch, WAIT_TIMEOUT), "not woken after {last:?}");
                 for change in watch.changes().unwrap() {
                     let Change::Put(entry) = change else { panic!("{change:?}") };
                     last = String::from_utf8(entry.value).unwrap();
@@ -133,24 +133,28 @@ pub fn a_sleeping_reader_is_woken_for_every_write(place: &impl Shared) {
     });
 }
 
-pub fn a_revision_of_another_store_is_told_to_list_anew(place: &impl Shared) {
+pub fn a_watch_from_a_future_revision_fails_as_compacted(place: &impl Shared) {
     let store = place.instance();
     let after = put(&*store, "a", "");
     let mut watch = store.watch("", Revision(after.0 + 99)).unwrap();
     assert!(matches!(watch.changes(), Err(StoreError::Compacted)));
 }
 
-pub fn private_keys_are_reported_to_those_who_ask_for_them_only(place: &impl Shared) {
+pub fn private_keys_are_reported_only_for_their_own_prefix(place: &impl Shared) {
     let (writer, reader) = (place.instance(), place.instance());
     let mut all = quiet_watch(&*reader);
     let mut private = reader.watch("~a/", reader.list("~a/").unwrap().revision).unwrap();
     private.changes().unwrap();
     put(&*writer, "~a/1", "1");
-    wait_until("the private watch reports the key", PATIENCE, || keys(&private.changes().unwrap()) == ["~a/1"]);
+    wait_until("the private watch reports the key", WAIT_TIMEOUT, || {
+        keys(&private.changes().unwrap()) == ["~a/1"]
+    });
     assert_eq!(all.changes().unwrap(), []);
     assert_eq!(reader.list("").unwrap().entries, []);
     assert_eq!(reader.list("~a/").unwrap().entries.len(), 1);
     put(&*writer, "b", "1");
-    wait_until("the public watch reports the public key", PATIENCE, || keys(&all.changes().unwrap()) == ["b"]);
+    wait_until("the public watch reports the public key", WAIT_TIMEOUT, || {
+        keys(&all.changes().unwrap()) == ["b"]
+    });
     assert_eq!(private.changes().unwrap(), []);
 }

@@ -46,7 +46,7 @@ pub(crate) struct ClusterLog {
 
 /// The period and nodes that a flow query covers, and the gaps in its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Reach {
+pub(crate) struct LogCoverage {
     /// The time since which all responding nodes have a record of every connection.
     pub(crate) since: String,
     pub(crate) until: String,
@@ -190,7 +190,7 @@ impl ClusterLog {
         Err(Failure { code: FailureCode::TryAgain, message }.into())
     }
 
-    pub(crate) fn reach(&self) -> Reach {
+    pub(crate) fn reach(&self) -> LogCoverage {
         let all = || self.reports.iter().map(|report| &report.coverage);
         let sum = |count: fn(&Coverage) -> u64| all().map(count).fold(0, u64::saturating_add);
         let since = |coverage: &Coverage| {
@@ -234,7 +234,7 @@ impl ClusterLog {
                 "the nodes' clocks differ by more than 10 s, so connections may be listed twice".into(),
             );
         }
-        Reach {
+        LogCoverage {
             since: time(all().map(since).max().unwrap_or_default()),
             until: time(self.now_ms()),
             nodes: self.reports.iter().map(|report| report.node.clone()).collect(),
@@ -245,10 +245,10 @@ impl ClusterLog {
     }
 }
 
-impl Reach {
+impl LogCoverage {
     /// Returns one sentence about the period and the lost events.
     pub(crate) fn summary(&self) -> String {
-        let Reach { since, until, nodes, lost_events, .. } = self;
+        let LogCoverage { since, until, nodes, lost_events, .. } = self;
         let seconds =
             |time: &str| time.split_once('.').map_or_else(|| time.to_owned(), |(time, _)| format!("{time}Z"));
         format!(

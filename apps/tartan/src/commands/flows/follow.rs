@@ -10,7 +10,7 @@ use tartan_flows::Printed;
 use super::{ClusterLog, ServiceNames, StagedVerdicts, flow_rows, json_lines, millis};
 use crate::client::fleet::Fleet;
 use crate::output::table;
-use crate::output::{Output, offer, offer_text, say};
+use crate::output::{Output, say, try_print, try_print_text};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Overlap between consecutive queries. It is needed because a connection's end time is only accurate to a second.
@@ -28,7 +28,7 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, is_staged_only: bool, out
     let first = ClusterLog::read(fleet, &query)?;
     let mut notes = Notes::new(&first);
     first.flows().iter().for_each(|flow| printed.add_earlier(flow, backlog.is_some(), first.now_ms()));
-    if output != Output::Json && !offer_text(&table::flow_header())? {
+    if output != Output::Json && !try_print_text(&table::flow_header())? {
         return Ok(());
     }
     // The start times of the last two queries that all nodes answered. Each query reaches back to the earlier time, because a
@@ -60,9 +60,9 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, is_staged_only: bool, out
         let mut rows = flow_rows(&log, &flows, &staged, &mut services);
         rows.retain(|row| !is_staged_only || table::is_staged_denial(&row.decision));
         let is_read = match output {
-            Output::Json => offer(&json_lines(&rows)?)?,
+            Output::Json => try_print(&json_lines(&rows)?)?,
             Output::Table | Output::Wide | Output::Yaml => {
-                offer_text(&rows.iter().map(table::flow_line).collect::<String>())?
+                try_print_text(&rows.iter().map(table::flow_line).collect::<String>())?
             }
         };
         if !is_read {

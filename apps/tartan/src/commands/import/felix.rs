@@ -9,8 +9,7 @@ use super::report::{Verdict, changed, kept, without_effect};
 const FELIX: ObjectKind = ObjectKind::Policy(PolicyObjectKind::FelixConfiguration);
 /// The settings that agents read from a FelixConfiguration.
 const READ: [&str; 3] = ["failsafeInboundHostPorts", "failsafeOutboundHostPorts", "serviceLoopPrevention"];
-pub(super) const NEEDS_KUBE_PROXY: &str =
-    "Tartan does not replace kube-proxy; enable kube-proxy before you migrate";
+pub(super) const NEEDS_KUBE_PROXY: &str = "Calico may have replaced kube-proxy; enable kube-proxy before you migrate, and switch to Tartan's Services afterwards";
 
 /// Converts a setting that applies to all nodes into keys of `spec`. Returns `None` if the ClusterNetwork has no equivalent.
 /// Names are compared case-insensitively, because environment variables spell them in upper case.

@@ -9,30 +9,30 @@ const MAX_VALUE: usize = 80;
 
 /// The outcome of importing a setting. The report uses this order, so that the most important lines come last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fate {
+pub(super) enum ImportOutcome {
     Kept,
     Changed,
     WithoutEffect,
 }
 
 /// The outcome of importing a setting, and an explanation, which may be empty.
-pub(super) type Verdict = (Fate, String);
+pub(super) type Verdict = (ImportOutcome, String);
 
 pub(super) fn kept(note: &str) -> Verdict {
-    (Fate::Kept, note.into())
+    (ImportOutcome::Kept, note.into())
 }
 
 pub(super) fn changed(note: &str) -> Verdict {
-    (Fate::Changed, note.into())
+    (ImportOutcome::Changed, note.into())
 }
 
 pub(super) fn without_effect(note: &str) -> Verdict {
-    (Fate::WithoutEffect, note.into())
+    (ImportOutcome::WithoutEffect, note.into())
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Report {
-    lines: Vec<(Fate, String)>,
+    lines: Vec<(ImportOutcome, String)>,
     /// The traffic that firewalls between nodes must allow.
     pub(super) ports: Vec<String>,
 }
@@ -57,9 +57,11 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (fate, word) in
-            [(Fate::Kept, "kept"), (Fate::Changed, "changed"), (Fate::WithoutEffect, "without effect")]
-        {
+        for (fate, word) in [
+            (ImportOutcome::Kept, "kept"),
+            (ImportOutcome::Changed, "changed"),
+            (ImportOutcome::WithoutEffect, "without effect"),
+        ] {
             for (_, line) in self.lines.iter().filter(|(of, _)| *of == fate) {
                 writeln!(f, "{word}: {line}")?;
             }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tartan_docs::assert_generated_file;
 
 use super::schemas::schemas;
-use super::values::{FORMER_KEY, MAX_SECRET, defaults};
+use super::values::{MAX_SECRET, OBSOLETE_KEY, defaults};
 
 /// Returns a schema that refuses unknown keys at any depth, without the keywords that only Kubernetes knows.
 fn closed(mut schema: Value) -> Value {
@@ -57,7 +57,7 @@ fn values_schema() -> Value {
             "resources": {"type": "object"},
             "tolerations": {"type": "array", "items": {"type": "object"}},
             "network": network,
-            FORMER_KEY: {},
+            OBSOLETE_KEY: {},
             // A parent chart passes these keys to its dependencies.
             "global": {},
             "enabled": {},

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_of_the_controller_manager_has_both_families() {
+    fn cluster_cidr_flag_yields_both_families() {
         let pod = |name: &str, ranges: &str| {
             let container = json!({"command": ["program"], "args": [format!("{FLAG}{ranges}")]});
             json!({"metadata": {"name": name}, "spec": {"containers": [container]}})
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn an_estimate_covers_all_nodes_and_spares_their_addresses() {
+    fn estimate_covers_all_pod_cidrs_and_excludes_node_addresses() {
         let estimate = |address: &str, ranges: &[&str]| {
             let node = json!({"spec": {"podCIDRs": ranges}, "status": {"addresses": [{"address": address}]}});
             texts(&of_nodes(&[node], "10.43.0.1".parse().ok()))

@@ -54,7 +54,7 @@ fn address(kubeconfig: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_port_defaults_to_that_of_https() {
+    fn port_defaults_to_443() {
         let of = |server: &str| super::address(&format!("clusters: [{{cluster: {{server: '{server}'}}}}]"));
         let found =
             ["https://192.0.2.1:6443", "https://[fd00::1]/", "https://api.example.com", "http://a"].map(of);

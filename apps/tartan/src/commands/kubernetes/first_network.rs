@@ -26,17 +26,17 @@ use crate::output::say;
 
 const CONTROL_PLANE: &str = "/api/v1/namespaces/kube-system/pods?labelSelector=tier%3Dcontrol-plane";
 /// Delay between two attempts to create or update the network.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";
 /// API path of the NodeStates, which agents publish once a network exists. Their CRD is installed and deleted together with the
 /// ClusterNetwork CRD, so running `kubectl delete --filename` and applying the manifest again resets both.
 pub(super) const NODES: &str = "/apis/tartan.dev/v1alpha1/nodestates";
 /// How long to keep retrying requests to the API server. After that the command fails, and the kubelet shows the error and
 /// restarts it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Shorter retry timeout for a node where an agent has run before, because that agent must start even while the API server is
 /// down.
-const OUTAGE: Duration = Duration::from_secs(10);
+const RESTART_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `tartan create-network`.
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ enum Step {
 
 /// The ClusterNetwork as the manifest specifies it.
 #[derive(Debug, Clone)]
-struct Wanted {
+struct ManifestNetwork {
     network: ClusterNetwork,
     /// The keys that the manifest sets explicitly, with their values.
     settings: Settings,
@@ -84,7 +84,7 @@ struct Wanted {
 pub(crate) fn create_network(args: &CreateNetwork) -> Result<()> {
     let is_old = !args.again && args.state_dir.join("node.json").exists();
     let has_network = || api_server(args).and_then(|api| api.list(NETWORKS)).is_ok_and(|all| !all.is_empty());
-    match create(args, if is_old { OUTAGE } else { PATIENCE }) {
+    match create(args, if is_old { RESTART_RETRY_TIMEOUT } else { RETRY_TIMEOUT }) {
         // Invalid settings or a rejected change must not prevent the node from joining the existing network.
         Err(error)
             if !args.wait && !args.again && args.step != Some(Step::Update) && (is_old || has_network()) =>
@@ -118,25 +118,25 @@ fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
         };
         // The CRDs may not exist yet, because the manifest lists them after the agents' DaemonSet. Wait for the full timeout.
         if matches!(error.downcast_ref(), Some(ApiError::Refused { status: 404, .. })) {
-            patience = PATIENCE;
+            patience = RETRY_TIMEOUT;
         }
         if start.elapsed() >= patience || error.is::<Usage>() {
             return Err(error);
         }
-        sleep(PAUSE);
+        sleep(RETRY_INTERVAL);
     }
 }
 
 fn attempt(
     api: &ApiServer,
-    mounted: &Wanted,
+    mounted: &ManifestNetwork,
     CreateNetwork { again, step, .. }: &CreateNetwork,
 ) -> Result<String> {
     let may_update = !again && *step != Some(Step::Create);
     // The kubelet may mount an outdated copy of the ConfigMap, which would look like a rollback. Read it from the API server.
     let is_copy_in_doubt = may_update && (step.is_some() || mounted.revision.is_some());
     let current = is_copy_in_doubt.then(|| read_config_map(api)).transpose()?;
-    let Wanted { network, settings, revision } = current.as_ref().unwrap_or(mounted);
+    let ManifestNetwork { network, settings, revision } = current.as_ref().unwrap_or(mounted);
     // List NodeStates before networks. Otherwise the NodeState of an agent that starts in between would be mistaken for a
     // leftover of a deleted network.
     let had_one = !api.list(&format!("{NODES}?limit=1"))?.is_empty();
@@ -213,7 +213,7 @@ fn completed(
     Ok(object)
 }
 
-fn read(file: &Path) -> Result<Wanted, Usage> {
+fn read(file: &Path) -> Result<ManifestNetwork, Usage> {
     let name = file.display().to_string();
     parse(
         &name,
@@ -221,7 +221,7 @@ fn read(file: &Path) -> Result<Wanted, Usage> {
     )
 }
 
-fn read_config_map(api: &ApiServer) -> Result<Wanted> {
+fn read_config_map(api: &ApiServer) -> Result<ManifestNetwork> {
     let maps =
         api.list(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps?fieldSelector=metadata.name%3Dtartan"))?;
     Ok(parse(
@@ -230,12 +230,12 @@ fn read_config_map(api: &ApiServer) -> Result<Wanted> {
     )?)
 }
 
-fn parse(name: &str, text: &str) -> Result<Wanted, Usage> {
+fn parse(name: &str, text: &str) -> Result<ManifestNetwork, Usage> {
     let objects = object::parse(name, text).map_err(|error| Usage(error.to_string()))?;
     let Some(Object::ClusterNetwork(network)) = objects.into_iter().next() else {
         return Err(Usage(format!("{name}: the file contains no ClusterNetwork")));
     };
-    Ok(Wanted {
+    Ok(ManifestNetwork {
         network,
         settings: Settings::from_yaml(text).map_err(Usage)?,
         revision: revision_in(text).map(Into::into),

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_plugin_is_replaced_as_a_whole_and_only_if_it_differs() {
+    fn plugin_is_replaced_atomically_and_only_if_it_differs() {
         let folder = tempfile::tempdir().unwrap();
         let (source, target) = (folder.path().join("new"), folder.path().join("bin"));
         fs::create_dir(&target).unwrap();

@@ -34,7 +34,7 @@ pub(super) const CALICO_CRDS: &str = include_str!("../../../../../deploy/calico-
 Examples:
   tartan manifest --set admissionPolicy=true | kubectl apply -f -
   tartan manifest --preset canal --set mtu=1400 >tartan.yaml
-  tartan manifest --set 'pools=[{cidr: 10.7.0.0/16}]' --set image=registry.example.com/tartan:0.3.0-dev
+  tartan manifest --set 'pools=[{cidr: 10.7.0.0/16}]' --set image=registry.example.com/tartan:0.3.0
   tartan manifest --set metrics=true --set secrets=[bgp-passwords]
   # only in clusters where Calico was never installed
   tartan manifest --calico-crds | kubectl create -f -
@@ -105,7 +105,7 @@ mod tests {
 
     /// Checks that `deploy/tartan.yaml` is up to date. `cargo xtask bless` regenerates the file.
     #[test]
-    fn the_file_for_kubectl_is_what_the_program_prints() {
+    fn checked_in_manifest_matches_the_default_output() {
         let text = manifest_of(&[]).unwrap();
         assert_generated_file("deploy/tartan.yaml", &text);
         let own = text.split("kind: CustomResourceDefinition").next().unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_filled_in_and_the_network_is_one() {
+    fn settings_are_rendered_and_the_network_is_valid() {
         let words = ["preset=canal", "vxlan.vni=7", "mtu=1400", "interface=en[op]*", "secrets=[bgp]"];
         let text = manifest_of(&[words.as_slice(), &["metrics=true", "image=r.example:5000/t:1"]].concat());
         let objects = objects(&text.unwrap());
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn other_settings_get_another_installer_and_only_named_permissions() {
+    fn installer_name_and_optional_permissions_follow_the_settings() {
         let find = |words: &[&str], kind: &str, name: &str| {
             let is_it =
                 |it: &Value| it["kind"] == kind && it["metadata"]["name"].as_str().unwrap().starts_with(name);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_former_setting_for_services_is_still_taken() {
+    fn obsolete_services_setting_is_still_accepted() {
         let usual = manifest_of(&[]).unwrap();
         for word in ["services=true", "services=false"] {
             assert_eq!(manifest_of(&[word]).unwrap(), usual, "{word}");
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_settings_are_named() {
+    fn errors_name_the_invalid_setting() {
         let refused = |word: &str| manifest_of(&[word]).unwrap_err().to_string();
         assert!(refused("colour=blue").starts_with("--set colour: unknown field `colour`"));
         assert!(refused("colour=blue").contains("other settings are admissionPolicy, "));

@@ -29,7 +29,7 @@ pub(crate) struct ServeMetrics {
 /// # Errors
 /// Fails if the process does not run in a pod, or if the port is in use.
 pub(crate) fn serve_metrics(args: &ServeMetrics) -> Result<()> {
-    end_on_signal()?;
+    exit_on_signal()?;
     let address = SocketAddr::new(args.address, args.port);
     let server = MetricsServer::bind(address, args.from, ApiServer::of_this_pod()?)?;
     say(format_args!("serving the metrics of {} at https://{address}/metrics", args.from));
@@ -38,7 +38,7 @@ pub(crate) fn serve_metrics(args: &ServeMetrics) -> Result<()> {
 
 /// Makes the process exit on SIGTERM and SIGINT. PID 1 of a container has no default action for these signals
 /// (pid_namespaces(7)), so the kubelet would have to wait for the grace period.
-fn end_on_signal() -> Result<()> {
+fn exit_on_signal() -> Result<()> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     // Threads that start later inherit this signal mask.
     signals.thread_block().context("cannot block signals")?;

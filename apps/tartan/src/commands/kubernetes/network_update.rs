@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn another_preset_keeps_the_pools_the_attachment_and_the_keys_that_are_named_with_it() {
+    fn preset_change_keeps_pools_attachment_and_explicit_keys() {
         let mut network = created(json!({"preset": "canal"}));
         assert_eq!(upgrade(&mut network, json!({"preset": "flannel", "policy": true})), "");
         let pools = json!([{"cidr": "10.244.0.0/16", "blockSize": 24}]);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_an_earlier_release_keeps_its_meaning() {
+    fn values_without_digests_are_not_overwritten() {
         let spec = json!({"preset": "canal", "mtu": 1400});
         let mut network = json!({"metadata": {"name": "default"}, "spec": spec});
         for _ in 0..2 {

@@ -14,7 +14,7 @@ use super::schemas::schemas;
 const PARTS: [&str; 2] = ["spec", "status"];
 
 /// Returns the headings of the sections that describe a kind.
-fn sections_about(kind: &str) -> Vec<&str> {
+fn sections_for_kind(kind: &str) -> Vec<&str> {
     const AGENTS: &str = "Objects that agents write";
     const CALICO: &str = "Policies of Calico";
     match kind {
@@ -41,7 +41,7 @@ fn sections_about(kind: &str) -> Vec<&str> {
 /// Returns the `keys` that do not appear in backticks in the reference sections for `kind`.
 fn missing(kind: &str, keys: BTreeSet<String>) -> Vec<String> {
     let (_, page) = pages().into_iter().find(|(path, _)| path == "docs/reference/objects.md").unwrap();
-    let headings = sections_about(kind);
+    let headings = sections_for_kind(kind);
     let is_about = |section: &&str| headings.contains(&section.lines().next().unwrap_or_default());
     let code = page.split("\n## ").filter(is_about).flat_map(|section| section.split('`').skip(1).step_by(2));
     let words: BTreeSet<&str> = code.flat_map(|code| code.split(|c: char| !c.is_alphanumeric())).collect();

@@ -63,7 +63,7 @@ fn assert_defined<T: DeserializeOwned>(kind: &str, path: &str) {
 }
 
 #[test]
-fn every_key_that_is_read_is_defined_and_no_other() {
+fn crd_keys_match_the_parsed_keys() {
     let network = "tartan.dev/ClusterNetwork";
     assert_defined::<Spec>(network, "spec");
     assert_defined::<Pool>(network, "spec.pools.*");
@@ -95,7 +95,7 @@ fn every_key_that_is_read_is_defined_and_no_other() {
 }
 
 #[test]
-fn every_key_of_policies_is_defined_and_no_other() {
+fn policy_crd_keys_match_the_parsed_keys() {
     let policies =
         ["NetworkPolicy", "GlobalNetworkPolicy", "StagedNetworkPolicy", "StagedGlobalNetworkPolicy"];
     for kind in policies.map(|kind| format!("projectcalico.org/{kind}")) {
@@ -136,13 +136,13 @@ fn assert_written(object: impl Serialize, parts: &[&str]) {
     for path in parts {
         let value = object.pointer(&format!("/{}", path.replace('.', "/").replace('*', "0"))).unwrap();
         let schema = part(&kind, path);
-        assert_eq!(mistakes(value, &schema, path), Vec::<String>::new(), "{kind}");
+        assert_eq!(schema_violations(value, &schema, path), Vec::<String>::new(), "{kind}");
         assert_eq!(keys(&schema), value.as_object().unwrap().keys().cloned().collect(), "{kind}: {path}");
     }
 }
 
 #[test]
-fn what_a_node_publishes_is_defined() {
+fn objects_published_by_nodes_match_their_crds() {
     let owner = KubeMeta { name: "n1".into(), uid: "u1".into(), ..KubeMeta::default() };
     let labels = BTreeMap::from([("rack".to_owned(), "r1".to_owned())]);
     let node = Node {
@@ -199,7 +199,7 @@ fn examples_of_the_documentation_are_valid() {
             let name = format!("{}/{}", text("apiVersion").split('/').next().unwrap(), text("kind"));
             let Some(schema) = schemas.get(&name) else { continue };
             object.as_object_mut().unwrap().retain(|key, _| key == "spec");
-            assert_eq!(mistakes(&object, schema, &block.place), Vec::<String>::new());
+            assert_eq!(schema_violations(&object, schema, &block.place), Vec::<String>::new());
             count += 1;
         }
     }
@@ -232,7 +232,7 @@ fn definitions_are_structural_and_describe_every_field() {
 }
 
 /// Validates a value against a schema. Returns a message for each part that the API server would reject or drop.
-fn mistakes(value: &Value, schema: &Value, at: &str) -> Vec<String> {
+fn schema_violations(value: &Value, schema: &Value, at: &str) -> Vec<String> {
     let is_whole = value.is_i64() || value.is_u64();
     let is_right = match schema["type"].as_str() {
         Some("object") => value.is_object(),
@@ -256,13 +256,13 @@ fn mistakes(value: &Value, schema: &Value, at: &str) -> Vec<String> {
     }
     for (key, inner) in value.as_object().into_iter().flatten() {
         match schema["properties"].get(key).or(schema.get("additionalProperties")) {
-            Some(schema) => found.extend(mistakes(inner, schema, &format!("{at}.{key}"))),
+            Some(schema) => found.extend(schema_violations(inner, schema, &format!("{at}.{key}"))),
             None if schema["x-kubernetes-preserve-unknown-fields"] == true => {}
             None => found.push(format!("{at}: {key} is not defined")),
         }
     }
     for item in value.as_array().into_iter().flatten() {
-        found.extend(mistakes(item, &schema["items"], at));
+        found.extend(schema_violations(item, &schema["items"], at));
     }
     found
 }

@@ -36,7 +36,12 @@ fn add(lines: &[&str], values: &Value, item: &Value, text: &mut String) {
         match block {
             Block::If(condition) => {
                 let (then, otherwise) = inner.split_at(length(inner, "else"));
-                add(if holds(condition, values, item) { then } else { otherwise }, values, item, text);
+                add(
+                    if evaluate_condition(condition, values, item) { then } else { otherwise },
+                    values,
+                    item,
+                    text,
+                );
             }
             Block::Range(path) => {
                 for item in value(path, values, item).as_array().into_iter().flatten() {
@@ -123,7 +128,7 @@ fn value<'a>(path: &str, values: &'a Value, item: &'a Value) -> &'a Value {
 }
 
 /// Evaluates a condition: a value, `not VALUE`, `ne EXPRESSION "word"`, or `kindIs "string" VALUE`.
-fn holds(condition: &str, values: &Value, item: &Value) -> bool {
+fn evaluate_condition(condition: &str, values: &Value, item: &Value) -> bool {
     if let Some(path) = condition.strip_prefix("not ") {
         return !is_true(value(path, values, item));
     }

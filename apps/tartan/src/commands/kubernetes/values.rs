@@ -16,7 +16,7 @@ use crate::input::usage::{Usage, preset};
 const DEFAULTS: &str = include_str!("../../../../../deploy/chart/values.yaml");
 /// Obsolete setting that allowed agents to read Services. Agents now always have this permission, because policies can refer to
 /// Services. The setting is still accepted, but has no effect.
-pub(super) const FORMER_KEY: &str = "services";
+pub(super) const OBSOLETE_KEY: &str = "services";
 /// Maximum length of a Secret's name. The name becomes part of a volume name, which is limited to 63 characters.
 pub(super) const MAX_SECRET: usize = 56;
 /// The chart value that holds the ClusterNetwork's `spec`.
@@ -96,9 +96,9 @@ pub(super) fn with_settings(settings: impl Iterator<Item = Setting>) -> Result<(
     let mut values = Value::Object(defaults.clone());
     let mut names_api_port = false;
     for Setting { key, value } in settings {
-        if key == FORMER_KEY {
+        if key == OBSOLETE_KEY {
             crate::output::say(format_args!(
-                "warning: --set {FORMER_KEY} has no effect; to replace kube-proxy, use --set network.services=true"
+                "warning: --set {OBSOLETE_KEY} has no effect; to replace kube-proxy, use --set network.services=true"
             ));
             continue;
         }
@@ -132,7 +132,7 @@ impl Values {
     /// Returns the first key whose value would make every agent fail, with the reason.
     fn check(&self) -> Result<(), (&'static str, String)> {
         if self.image.is_empty() || self.image.contains(char::is_whitespace) {
-            let example = "registry.example.com/tartan:0.3.0-dev";
+            let example = "registry.example.com/tartan:0.3.0";
             return Err((
                 "image",
                 format!("{:?} is not a valid image name; expected one like {example}", self.image),

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_put_in_with_and_without_add_in_their_own_words() {
+    fn faults_parse_with_and_without_add_and_display_the_same() {
         let words = [
             "partition n1 n2",
             "one-way n1 outside",

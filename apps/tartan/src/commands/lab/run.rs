@@ -27,10 +27,10 @@ use super::{
 use crate::output::{Output, say};
 
 /// Exit code of `tartan lab matrix` if some pods cannot reach each other.
-const NO: u8 = 1;
+const EXIT_UNREACHABLE: u8 = 1;
 
 /// Name of the lab if the command line does not give one.
-const USUAL: &str = "lab";
+const DEFAULT_LAB: &str = "lab";
 
 /// Runs a lab command. Prints errors to standard error itself, because the lab has its own exit codes.
 ///
@@ -51,7 +51,7 @@ fn dispatch(lab: LabName, verb: Verb, show: Show) -> Result<ExitCode> {
         Verb::List => show.list(&status::list()?)?,
         Verb::Status => show.status(&status::status(&lab)?)?,
         Verb::Node(NodeVerb::Exec { node, command }) => {
-            return Ok(ended(exec::on_node(&lab, &node, &command)?));
+            return Ok(report_not_started(exec::on_node(&lab, &node, &command)?));
         }
         Verb::Node(verb) => change_nodes(&lab, verb, show)?,
         Verb::Router(RouterVerb::Add { router: name, software, asn, uplink, networks }) => {
@@ -69,9 +69,9 @@ fn dispatch(lab: LabName, verb: Verb, show: Show) -> Result<ExitCode> {
             show.labelled("namespace", namespace.as_str(), &labels)?;
         }
         Verb::Exec { pod, namespace, command } => {
-            return Ok(ended(exec::in_pod(&lab, &pod_name(&pod, namespace)?, &command)?));
+            return Ok(report_not_started(exec::in_pod(&lab, &pod_name(&pod, namespace)?, &command)?));
         }
-        Verb::Matrix(flags) => return ask_all(&lab, flags, show),
+        Verb::Matrix(flags) => return probe_matrix(&lab, flags, show),
         Verb::Fault(verb) => change_faults(&lab, verb, show)?,
         Verb::Store(verb) => change_store(&lab, verb, show)?,
         Verb::Demo { pod } => demo::run(&lab, &pod)?,
@@ -183,7 +183,7 @@ fn change_pods(lab: &LabName, verb: PodVerb, show: Show) -> Result<()> {
     }
 }
 
-fn ask_all(lab: &LabName, flags: MatrixFlags, show: Show) -> Result<ExitCode> {
+fn probe_matrix(lab: &LabName, flags: MatrixFlags, show: Show) -> Result<ExitCode> {
     let question = Question {
         protocol: flags.protocol.into(),
         port: flags.port,
@@ -192,7 +192,7 @@ fn ask_all(lab: &LabName, flags: MatrixFlags, show: Show) -> Result<ExitCode> {
     };
     let matrix = matrix::of_lab(lab, &question)?;
     show.matrix(&matrix)?;
-    Ok(if matrix.is_full() { ExitCode::SUCCESS } else { ExitCode::from(NO) })
+    Ok(if matrix.is_full() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNREACHABLE) })
 }
 
 fn change_store(lab: &LabName, verb: StoreVerb, show: Show) -> Result<()> {
@@ -232,7 +232,7 @@ fn lab_name(name: Option<LabName>, of_agent: Option<&str>) -> Result<LabName> {
         }
         (Some(name), _) => Ok(name),
         (None, other) => {
-            let lab = other.unwrap_or(USUAL).parse::<LabName>();
+            let lab = other.unwrap_or(DEFAULT_LAB).parse::<LabName>();
             lab.map_err(|error| Usage(error.to_string()).into())
         }
     }
@@ -255,7 +255,7 @@ fn pod_name(text: &str, namespace: Option<Name>) -> Result<PodName> {
     }
 }
 
-fn ended(NotStarted { exit_code, message }: NotStarted) -> ExitCode {
+fn report_not_started(NotStarted { exit_code, message }: NotStarted) -> ExitCode {
     say(format_args!("error: {message}"));
     ExitCode::from(exit_code)
 }

@@ -26,7 +26,8 @@ pub(super) fn second_authorizers(documents: &[(Value, Source)]) -> Vec<LintRow> 
     let pods: Vec<Scope<'_>> = documents.iter().filter_map(|(it, _)| Scope::of_pods(it)).collect();
     let row = |(number, (policy, source)): (usize, &(CustomPolicy<'_>, &Source))| {
         let mut earlier = policies.iter().take(number).map(|(other, _)| other);
-        let other = earlier.find(|other| other.provider != policy.provider && other.meets(policy, &pods))?;
+        let other =
+            earlier.find(|other| other.provider != policy.provider && other.overlaps(policy, &pods))?;
         let message = format!(
             "pods get the authorization provider {:?} from this policy and {:?} from the policy {:?}; Istio allows one, and \
              denies requests that both policies match; narrow a selector so that each pod has one provider",
@@ -69,7 +70,7 @@ impl<'a> CustomPolicy<'a> {
     }
 
     /// Returns true if both policies certainly apply to the same pod or target.
-    fn meets(&self, other: &CustomPolicy<'_>, pods: &[Scope<'_>]) -> bool {
+    fn overlaps(&self, other: &CustomPolicy<'_>, pods: &[Scope<'_>]) -> bool {
         if !self.targets.is_empty() && !other.targets.is_empty() {
             let is_shared = self.targets.iter().any(|target| other.targets.contains(target));
             return is_shared && self.scope.namespace == other.scope.namespace;

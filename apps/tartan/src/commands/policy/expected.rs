@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_in_the_documentation_are_right() {
+    fn test_cases_in_the_documentation_parse() {
         let folder = tempfile::tempdir().unwrap();
         let mut count = 0;
         let is_list = |block: &&Block| block.language == "yaml" && block.text.starts_with("- ");
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_have_their_line() {
+    fn errors_include_the_line_number() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("expected.yaml");
         let refused = |text: &str| {

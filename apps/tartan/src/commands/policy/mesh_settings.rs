@@ -13,7 +13,7 @@ use tartan_objects::object::{self, AliasBudget};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Gap {
     FailsOpen,
-    AskedInPart,
+    PartialRules,
     PortsPastProxy,
     OffForRoute,
     Unread,
@@ -28,8 +28,8 @@ pub(super) fn gaps(documents: &[(Value, Source)]) -> Vec<LintRow> {
 fn rows(document: &Value, source: &Source, aliases: &AliasBudget) -> Vec<LintRow> {
     let mut found = BTreeSet::new();
     search(document, &mut found);
-    if is_asked_in_part(document) {
-        found.insert(Gap::AskedInPart);
+    if has_partial_rules(document) {
+        found.insert(Gap::PartialRules);
     }
     // A ConfigMap can contain mesh or Envoy configuration as YAML text in `data`.
     let files = document.pointer("/data").and_then(Value::as_object).into_iter().flat_map(Map::values);
@@ -43,7 +43,7 @@ fn rows(document: &Value, source: &Source, aliases: &AliasBudget) -> Vec<LintRow
     }
     let Some(rule) = name(document, source) else { return Vec::new() };
     let row = |gap: Gap| {
-        let (code, message) = gap.words();
+        let (code, message) = gap.code_and_message();
         LintRow { code: code.into(), rule: rule.clone(), message: message.into() }
     };
     found.into_iter().map(row).collect()
@@ -51,14 +51,14 @@ fn rows(document: &Value, source: &Source, aliases: &AliasBudget) -> Vec<LintRow
 
 impl Gap {
     /// Returns the finding's code, and a message that says how to fix it.
-    fn words(self) -> (&'static str, &'static str) {
+    fn code_and_message(self) -> (&'static str, &'static str) {
         match self {
             Gap::FailsOpen => (
                 "AuthorizerFailsOpen",
                 "requests are allowed while the authorizer is unreachable; set failOpen (in Envoy: \
                  failure_mode_allow) to false",
             ),
-            Gap::AskedInPart => (
+            Gap::PartialRules => (
                 "AuthorizerAskedInPart",
                 "requests that match none of this policy's rules bypass authorization; write `rules: [{}]`",
             ),
@@ -120,7 +120,7 @@ fn is_off_for_route(filter: &str, settings: &Value) -> bool {
 }
 
 /// Returns true if the document is a CUSTOM AuthorizationPolicy whose rules send only some requests to the authorizer.
-fn is_asked_in_part(document: &Value) -> bool {
+fn has_partial_rules(document: &Value) -> bool {
     let is = |pointer: &str, word: &str| document.pointer(pointer).is_some_and(|value| value == word);
     let is_nothing = |value: &Value| value.is_null() || value.as_array().is_some_and(Vec::is_empty);
     let is_whole = |rule: &Value| rule.as_object().is_some_and(|keys| keys.values().all(is_nothing));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_past_the_agent_has_a_code() {
+    fn each_authorization_bypass_has_a_code() {
         let policy = |rules: &str| {
             let spec = format!("{{action: CUSTOM, rules: {rules}}}");
             format!("{{kind: AuthorizationPolicy, metadata: {{name: x}}, spec: {spec}}}")
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_names_the_object_and_its_place() {
+    fn finding_names_the_object_and_its_location() {
         let object = serde_json::json!({"apiVersion": "networking.istio.io/v1alpha3", "kind": "EnvoyFilter",
             "metadata": {"name": "no-check", "namespace": "shop"}, "spec": {"failure_mode_allow": true}});
         let [row] = gaps(&[(object, Source::new("mesh.yaml", 7))]).try_into().unwrap();

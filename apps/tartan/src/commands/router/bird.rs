@@ -5,7 +5,7 @@ use tartan_model::Family;
 use super::{Group, MAX_PREFIXES, MULTIHOP, PASSWORD, Router};
 
 /// Short retry timers. With its defaults, BIRD rejects a node for a minute after a session failure.
-const TIMES: &str = "error wait time 1, 3; connect retry time 3;";
+const RETRY_TIMERS: &str = "error wait time 1, 3; connect retry time 3;";
 
 /// Filter statement that makes BIRD prefer other nodes over one that is shutting down gracefully (RFC 8326). FRR does this by
 /// default.
@@ -42,7 +42,8 @@ fn settings(router: &Router, Group { terms, .. }: &Group) -> String {
         true => (format!("  # {MULTIHOP}\n"), format!("multihop {}", terms.ttl_security.unwrap_or(64))),
         false => (String::new(), "direct".into()),
     };
-    let mut text = format!("{comment}  local {} as {}; {distance};\n  {TIMES}\n", terms.router, router.asn);
+    let mut text =
+        format!("{comment}  local {} as {}; {distance};\n  {RETRY_TIMERS}\n", terms.router, router.asn);
     if let Some(file) = terms.password_file() {
         text +=
             &format!("  # Nodes read the password from {}.\n  password \"{PASSWORD}\";\n", file.display());

@@ -23,7 +23,7 @@ pub(super) fn text(router: &Router) -> String {
         let has_routes = router.families().any(|(other, _)| other == family);
         text += &format!(" address-family {family} unicast\n");
         for (number, _) in (1..).zip(&router.groups) {
-            text += &exchanged(&name(number), family, has_routes);
+            text += &address_family_settings(&name(number), family, has_routes);
         }
         text += " exit-address-family\n";
     }
@@ -90,7 +90,7 @@ fn neighbors(group: &str, Group { terms, nodes }: &Group) -> String {
     text
 }
 
-fn exchanged(group: &str, family: Family, has_routes: bool) -> String {
+fn address_family_settings(group: &str, family: Family, has_routes: bool) -> String {
     if !has_routes {
         return format!("  no neighbor {group} activate\n");
     }

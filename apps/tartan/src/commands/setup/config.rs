@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use serde::Deserialize;
 use tartan_objects::secret;
 
-use crate::args::{CONFIG, SetupPlaces};
+use crate::args::{CONFIG, SetupPaths};
 use crate::client::target::Shared;
 use crate::commands::mesh;
 use crate::input::usage::Usage;
@@ -20,7 +20,7 @@ pub(super) struct AgentConfig {
 }
 
 /// The configuration file before a change, used to undo it. `text` is `None` if the file was missing or empty.
-pub(super) struct Old<'a> {
+pub(super) struct PreviousConfig<'a> {
     path: &'a Path,
     text: Option<&'a str>,
 }
@@ -35,7 +35,7 @@ pub(super) struct Keys {
 }
 
 impl AgentConfig {
-    pub(super) fn find(shared: &Shared, places: &SetupPlaces) -> Result<AgentConfig> {
+    pub(super) fn find(shared: &Shared, places: &SetupPaths) -> Result<AgentConfig> {
         let named = places.config.clone().or(shared.lab_file("tartand.toml")?);
         let path = named.unwrap_or_else(|| CONFIG.into());
         let text = match fs::read_to_string(&path) {
@@ -52,14 +52,14 @@ impl AgentConfig {
 
     /// Sets keys to string values and writes the file. Returns the previous contents, or `None` if the file already has these
     /// values.
-    pub(super) fn set(&self, keys: &[(&str, &str)]) -> Result<Option<Old<'_>>> {
+    pub(super) fn set(&self, keys: &[(&str, &str)]) -> Result<Option<PreviousConfig<'_>>> {
         let text = keys.iter().fold(self.text.clone(), |text, (key, value)| with_key(&text, key, value));
         if text == self.text {
             return Ok(None);
         }
         write(&self.path, &text)?;
         let is_new = self.text.is_empty();
-        Ok(Some(Old { path: &self.path, text: (!is_new).then_some(self.text.as_str()) }))
+        Ok(Some(PreviousConfig { path: &self.path, text: (!is_new).then_some(self.text.as_str()) }))
     }
 
     /// Restores the contents that the file had when it was read.
@@ -135,7 +135,7 @@ impl AgentConfig {
     }
 }
 
-impl Old<'_> {
+impl PreviousConfig<'_> {
     pub(super) fn put_back(&self) -> Result<()> {
         match self.text {
             Some(text) => write(self.path, text),
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_of_another_cluster_stays() {
+    fn another_clusters_certificate_is_not_overwritten() {
         let folder = tempfile::tempdir().unwrap();
         let config = AgentConfig { path: folder.path().join("tartand.toml"), text: String::new() };
         let name = |text: &str| config.write_authority(text).unwrap().display().to_string();
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_for_other_machines_has_no_password() {
+    fn join_command_contains_no_password() {
         let folder = tempfile::tempdir().unwrap();
         let authority = folder.path().join("ca.pem");
         fs::write(&authority, "-----BEGIN CERTIFICATE-----\nabc\ndef=\n-----END CERTIFICATE-----\n").unwrap();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_one_word() {
+    fn certificate_is_extracted_without_whitespace() {
         let pem = "x\n-----BEGIN CERTIFICATE-----\nabc\ndef=\n-----END CERTIFICATE-----\n";
         assert_eq!(certificate(pem).as_deref(), Some("abcdef="));
         assert_eq!(certificate(&pem.repeat(2)), None);

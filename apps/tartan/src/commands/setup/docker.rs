@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_name_server_comes_first_and_goes_without_a_trace() {
+    fn node_dns_server_is_added_first_and_removed_cleanly() {
         let root = tempfile::tempdir().unwrap();
         write(root.path(), RESOLVERS[0], "# a stub\nnameserver 127.0.0.53\noptions edns0\n");
         write(root.path(), RESOLVERS[1], "nameserver 192.0.2.1\nnameserver 2001:db8::1\n");
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_of_the_docker_that_runs_is_seen() {
+    fn dns_flag_of_running_dockerd_is_detected() {
         let root = tempfile::tempdir().unwrap();
         assert!(!has_flag(root.path()));
         write(root.path(), "run/docker.pid", "77\n");

@@ -20,7 +20,7 @@ impl Interrupts {
     }
 
     /// Returns true if a signal has arrived since the last call.
-    pub(super) fn has_come(&self) -> bool {
+    pub(super) fn was_signaled(&self) -> bool {
         self.queue.read_signal().is_ok_and(|signal| signal.is_some())
     }
 }

@@ -9,7 +9,7 @@ use tartan_api::mesh::{MeshMemberRow, MeshMemberState, MeshStatus};
 use tartan_api::rpc::Request;
 use tartan_api::verb::Status;
 
-use super::{GOSSIP, MACHINES};
+use super::{GOSSIP, GOSSIP_SCHEME};
 use crate::client::agent::Agent;
 use crate::input::usage::Usage;
 
@@ -21,7 +21,7 @@ pub(super) fn machines(argument: &str) -> Option<&str> {
     let is_store = argument.contains('/')
         || argument.starts_with("sqlite:")
         || [GOSSIP, "kubernetes"].contains(&argument);
-    argument.strip_prefix(MACHINES).or((!is_store).then_some(argument))
+    argument.strip_prefix(GOSSIP_SCHEME).or((!is_store).then_some(argument))
 }
 
 /// Returns the address of a member that other machines can connect to: this machine's, unless it is behind NAT.

@@ -18,10 +18,10 @@ pub(super) fn warning(pools: Option<&[Pool]>) -> Option<String> {
         Some(pools) => pools.iter().map(Pool::family).collect(),
         None => BTreeSet::from([Family::Ipv4]),
     };
-    without_way_out(&containers, &routes)
+    family_mismatch_warning(&containers, &routes)
 }
 
-fn without_way_out(containers: &BTreeSet<Family>, routes: &BTreeSet<Family>) -> Option<String> {
+fn family_mismatch_warning(containers: &BTreeSet<Family>, routes: &BTreeSet<Family>) -> Option<String> {
     // Do not warn if there is no default route at all: then the machine itself cannot reach external hosts either.
     let (own, other) = containers.first().zip(routes.first())?;
     containers.is_disjoint(routes).then(|| {
@@ -38,10 +38,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containers_need_an_address_of_the_family_of_the_way_out() {
+    fn warns_if_no_container_family_has_a_default_route() {
         let is_warned = |containers: &[Family], routes: &[Family]| {
             let set = |all: &[Family]| all.iter().copied().collect::<BTreeSet<Family>>();
-            without_way_out(&set(containers), &set(routes)).is_some()
+            family_mismatch_warning(&set(containers), &set(routes)).is_some()
         };
         let (ipv4, ipv6) = ([Family::Ipv4], [Family::Ipv6]);
         assert!(is_warned(&ipv4, &ipv6) && is_warned(&ipv6, &ipv4));

@@ -21,14 +21,14 @@ const CONFIGS: [&str; 2] = ["usr/share/containers/containers.conf", "etc/contain
 const MORE_CONFIGS: &str = "etc/containers/containers.conf.d";
 /// File in which podman records the network backend that it chose on its first run. podman prefers netavark to CNI if netavark
 /// is installed (containers/common, `libnetwork/network/interface.go`).
-const CHOSEN: &str = "var/lib/containers/storage/defaultNetworkBackend";
+const DEFAULT_BACKEND_FILE: &str = "var/lib/containers/storage/defaultNetworkBackend";
 const NETAVARK: [&str; 2] = ["usr/lib/podman/netavark", "usr/libexec/podman/netavark"];
 
 /// Writes the podman network definition that uses Tartan's plugin. Returns its path, or `None` if the file already exists or
 /// podman does not support plugins.
 pub(super) fn describe(root: &Path, network: &str, socket: &Path) -> Result<Option<PathBuf>> {
     let path = root.join(NETWORKS).join(FILE);
-    if path.exists() || !takes_plugins(root) {
+    if path.exists() || !supports_plugins(root) {
         return Ok(None);
     }
     fs::create_dir_all(root.join(NETWORKS))
@@ -40,7 +40,7 @@ pub(super) fn describe(root: &Path, network: &str, socket: &Path) -> Result<Opti
 /// Returns a warning if podman supports no plugins and does not use CNI. The user must switch the backend manually, because
 /// podman then no longer sees the networks of its previous backend.
 pub(super) fn warning(root: &Path) -> Option<String> {
-    let has_no_way = !takes_plugins(root) && !uses_cni(root);
+    let has_no_way = !supports_plugins(root) && !uses_cni(root);
     has_no_way.then(|| {
         format!(
             "this podman version supports Tartan only through CNI, but uses netavark: set network_backend = \
@@ -51,7 +51,7 @@ pub(super) fn warning(root: &Path) -> Option<String> {
 }
 
 fn uses_cni(root: &Path) -> bool {
-    match configured_backend(root).or_else(|| fs::read_to_string(root.join(CHOSEN)).ok()) {
+    match configured_backend(root).or_else(|| fs::read_to_string(root.join(DEFAULT_BACKEND_FILE)).ok()) {
         Some(backend) => backend == "cni",
         None => !NETAVARK.iter().any(|program| root.join(program).exists()),
     }
@@ -67,7 +67,7 @@ fn configured_backend(root: &Path) -> Option<String> {
     tables.filter_map(backend).rfind(|backend| !backend.is_empty())
 }
 
-fn takes_plugins(root: &Path) -> bool {
+fn supports_plugins(root: &Path) -> bool {
     let program = runtime::program(root, "podman").and_then(|path| fs::read(path).ok());
     program.is_some_and(|bytes| bytes.windows(KEY.len()).any(|part| part == KEY))
 }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_podman_that_knows_plugins_gets_the_network() {
+    fn network_is_written_only_if_podman_supports_plugins() {
         let root = tempfile::tempdir().unwrap();
         let describe = || describe(root.path(), "blue", Path::new("/s")).unwrap();
         assert_eq!(describe(), None);
@@ -106,7 +106,7 @@ mod tests {
         assert!(!is_warned(), "it uses CNI where there is no netavark");
         write(NETAVARK[0], "");
         assert!(is_warned());
-        write(CHOSEN, "cni");
+        write(DEFAULT_BACKEND_FILE, "cni");
         assert!(!is_warned());
         write(CONFIGS[1], "[network]\nnetwork_backend = \"netavark\"\n");
         assert!(is_warned());

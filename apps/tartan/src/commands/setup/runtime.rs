@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use tartan_api::conflist::{self, FILE};
 
-use crate::args::SetupPlaces;
+use crate::args::SetupPaths;
 use crate::client::target::Shared;
 
-const USUAL: &str = "/etc/cni/net.d";
+const DEFAULT_CONFIG_DIR: &str = "/etc/cni/net.d";
 /// Directories to search for the runtimes' executables, relative to the root.
 const PROGRAMS: [&str; 4] = ["usr/bin", "usr/sbin", "usr/local/bin", "usr/local/sbin"];
 
@@ -24,9 +24,9 @@ pub(super) struct Runtime {
 }
 
 impl Runtime {
-    pub(super) fn find(shared: &Shared, places: &SetupPlaces) -> Result<Runtime> {
+    pub(super) fn find(shared: &Shared, places: &SetupPaths) -> Result<Runtime> {
         let folder = places.cni_config.clone().or(shared.lab_file("cni/net.d")?);
-        Ok(Runtime { folder: folder.unwrap_or_else(|| USUAL.into()) })
+        Ok(Runtime { folder: folder.unwrap_or_else(|| DEFAULT_CONFIG_DIR.into()) })
     }
 
     /// Writes the CNI configuration that makes the runtime call Tartan's plugin. Returns its path, or `None` if the file

@@ -18,7 +18,7 @@ use super::explanation::EdgeExplanation;
 use crate::client::agent::Agent;
 use crate::client::fleet::Fleet;
 use crate::commands::flows::{
-    ClusterLog, CurrentPods, Reach, ServiceNames, StagedVerdicts, flow_rows, is_selected,
+    ClusterLog, CurrentPods, LogCoverage, ServiceNames, StagedVerdicts, flow_rows, is_selected,
 };
 
 /// The number of connections in the page's table.
@@ -75,7 +75,7 @@ pub(super) struct Traffic {
     /// The newest connections that match the filters.
     flows: Vec<FlowRow>,
     has_more_flows: bool,
-    reach: Reach,
+    reach: LogCoverage,
 }
 
 #[derive(Serialize)]

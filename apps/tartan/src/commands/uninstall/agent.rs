@@ -18,17 +18,17 @@ use nix::unistd::geteuid;
 use tartan_api::rpc::{Leave, Request};
 use tartan_api::verb::{AgentState, EndpointRow, LeaveResult, Uninstalled};
 
-use super::{in_the_way, places::Places};
+use super::{agent_still_running, places::AgentPaths};
 use crate::client;
 
 /// How long to wait for the agent to exit after it has left the cluster.
-const END: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a killed agent may still hold its locks. The kernel releases them only when its last thread has exited.
-const DYING: Duration = Duration::from_secs(1);
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to take the locks of an agent that does not answer.
-const PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between checks whether the agent has exited.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Name of the abstract Unix socket that an agent binds to lock its network namespace.
 const NAMESPACE: &[u8] = b"tartand";
 
@@ -50,7 +50,7 @@ pub(crate) struct Lock {
 
 impl Lock {
     /// Takes the locks that an agent takes at startup. If another process holds one, the inner error describes that lock.
-    fn take(places: &Places) -> Result<Result<Lock, String>> {
+    fn take(places: &AgentPaths) -> Result<Result<Lock, String>> {
         let path = places.lock();
         let state = match File::options().write(true).open(&path) {
             Ok(file) => match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
@@ -99,8 +99,8 @@ fn shares_root(pid: i32) -> bool {
 
 impl Agent {
     /// Determines the agent's state. If no agent is running, also takes and returns its locks.
-    pub(crate) fn look(places: &Places) -> Result<(Agent, Option<Lock>)> {
-        let until = Instant::now() + DYING;
+    pub(crate) fn look(places: &AgentPaths) -> Result<(Agent, Option<Lock>)> {
+        let until = Instant::now() + LOCK_RELEASE_TIMEOUT;
         loop {
             let held = match Lock::take(places).context("cannot check whether the agent is running")? {
                 Ok(lock) => return Ok((Agent::Dead, Some(lock))),
@@ -116,13 +116,13 @@ impl Agent {
             if Instant::now() >= until {
                 return Ok((Agent::Silent(held), None));
             }
-            sleep(PAUSE);
+            sleep(LOCK_RETRY_INTERVAL);
         }
     }
 
     /// Returns true if the running agent belongs to another installation: it runs in a container, or outside this process's
     /// chroot.
-    pub(crate) fn is_of_others(places: &Places) -> bool {
+    pub(crate) fn belongs_to_other_installation(places: &AgentPaths) -> bool {
         let names = [UnixAddr::new(places.socket().as_path()), UnixAddr::new_abstract(NAMESPACE)];
         let holders = names.into_iter().flatten().filter_map(|name| listener(&name).ok());
         // Ignore processes of other users, because any user can bind the abstract socket name.
@@ -148,10 +148,10 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if an agent is running but does not answer.
-    pub(crate) fn must_answer(&self, places: &Places) -> Result<()> {
+    pub(crate) fn must_answer(&self, places: &AgentPaths) -> Result<()> {
         match self {
             Agent::Answers(_) | Agent::Dead => Ok(()),
-            Agent::Silent(held) => Err(in_the_way(format!(
+            Agent::Silent(held) => Err(agent_still_running(format!(
                 "tartand runs on this node (it holds {held}) and does not answer at {}; nothing was changed: stop it first",
                 places.socket().display()
             ))
@@ -161,7 +161,7 @@ impl Agent {
 
     /// Tells the agent to stop creating Docker networks. Otherwise, when uninstall removes a network whose subnets differ from
     /// the cluster's, the agent would create a replacement.
-    pub(crate) fn stop_making_networks(&self, places: &Places) {
+    pub(crate) fn stop_making_networks(&self, places: &AgentPaths) {
         if matches!(self, Agent::Answers(_)) {
             // Ignore errors, because older agents do not support this request.
             let _ = client::agent::Agent::Socket(places.socket()).ask::<()>(&Request::StopMakingNetworks);
@@ -172,7 +172,12 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if the agent rejects the request, or if an agent still holds the locks after the timeout.
-    pub(crate) fn end(&self, places: &Places, lock: Option<Lock>, outcome: &mut Uninstalled) -> Result<Lock> {
+    pub(crate) fn end(
+        &self,
+        places: &AgentPaths,
+        lock: Option<Lock>,
+        outcome: &mut Uninstalled,
+    ) -> Result<Lock> {
         if let Some(lock) = lock {
             return Ok(lock);
         }
@@ -180,13 +185,13 @@ impl Agent {
         let left: LeaveResult = client::agent::Agent::Socket(places.socket()).ask(&Request::Leave(leave))?;
         outcome.blocks = left.blocks;
         outcome.removed.extend(left.pods.iter().map(|pod| format!("interface of pod {pod}")));
-        let deadline = Instant::now() + END;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         loop {
             match Lock::take(places)? {
                 Ok(lock) => return Ok(lock),
-                Err(_) if Instant::now() < deadline => sleep(LOOK),
+                Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL),
                 Err(held) => {
-                    return Err(in_the_way(format!(
+                    return Err(agent_still_running(format!(
                         "tartand has left the cluster, but was started again (it holds {held}): stop its service, then \
                          run this again"
                     ))

@@ -8,15 +8,15 @@ use tartan_api::container::NAME_SERVERS;
 use tartan_api::verb::Uninstalled;
 use tartan_containers::Engine;
 
-use super::places::Places;
+use super::places::AgentPaths;
 use crate::commands::setup::docker::DaemonConfig;
 
 /// Docker API path that lists Tartan's networks. The query is the URL-encoded `filters={"driver":["tartan"]}`.
 const NETWORKS: &str = "/networks?filters=%7B%22driver%22%3A%5B%22tartan%22%5D%7D";
 /// Timeouts for listing Docker's networks and for removing one. Removal is slower, because Docker calls the agent for each of
 /// the network's addresses.
-const ANSWER: Duration = Duration::from_secs(2);
-const REMOVAL: Duration = Duration::from_secs(20);
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A Docker network that uses Tartan's driver, and so cannot work without the agent.
 #[derive(Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ struct Network {
 }
 
 /// Returns a human-readable description of each item to remove from Docker.
-pub(crate) fn find(places: &Places) -> Vec<String> {
+pub(crate) fn find(places: &AgentPaths) -> Vec<String> {
     let networks = engine(places).map(|engine| networks(&engine)).unwrap_or_default();
     let networks = networks.into_iter().map(|network| format!("Docker's network {}", network.name));
     let config = places.machine.as_deref().and_then(config);
@@ -36,10 +36,10 @@ pub(crate) fn find(places: &Places) -> Vec<String> {
 
 /// Removes Tartan's Docker networks. Must be called while the agent still runs, because Docker calls the agent during the
 /// removal.
-pub(crate) fn remove_networks(places: &Places, outcome: &mut Uninstalled) {
+pub(crate) fn remove_networks(places: &AgentPaths, outcome: &mut Uninstalled) {
     let Some(engine) = engine(places) else { return };
     for Network { id, name } in networks(&engine) {
-        match engine.delete(&format!("/networks/{id}"), REMOVAL) {
+        match engine.delete(&format!("/networks/{id}"), REMOVAL_TIMEOUT) {
             Ok(_) => outcome.removed.push(format!("Docker's network {name}")),
             Err(error) => {
                 let error = anyhow::Error::new(error);
@@ -51,7 +51,7 @@ pub(crate) fn remove_networks(places: &Places, outcome: &mut Uninstalled) {
 }
 
 /// Removes the node's DNS server from Docker's `daemon.json`.
-pub(crate) fn remove_name_server(places: &Places, outcome: &mut Uninstalled) {
+pub(crate) fn remove_name_server(places: &AgentPaths, outcome: &mut Uninstalled) {
     let Some(mut config) = places.machine.as_deref().and_then(config) else { return };
     NAME_SERVERS.into_iter().for_each(|server| config.remove(server));
     let entry = format!("the node's name server in {}", config.path().display());
@@ -63,14 +63,14 @@ pub(crate) fn remove_name_server(places: &Places, outcome: &mut Uninstalled) {
 
 /// Returns a client for Docker if it is running. Checks the PID file first, because connecting to the socket would make systemd
 /// start Docker (systemd.socket(5)).
-fn engine(places: &Places) -> Option<Engine> {
+fn engine(places: &AgentPaths) -> Option<Engine> {
     let socket = places.docker.as_deref().filter(|socket| socket.with_extension("pid").exists())?;
     Some(Engine::new(socket))
 }
 
 /// Returns all networks that use Tartan's driver, including those that users created. Returns none if Docker does not answer.
 fn networks(engine: &Engine) -> Vec<Network> {
-    engine.get(NETWORKS, ANSWER).map(|listed| read(&listed)).unwrap_or_default()
+    engine.get(NETWORKS, LIST_TIMEOUT).map(|listed| read(&listed)).unwrap_or_default()
 }
 
 fn read(listed: &Value) -> Vec<Network> {
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_that_a_person_made_are_among_those_to_remove() {
+    fn user_created_networks_are_also_removed() {
         let by_agent = json!({"Id": "1a", "Name": "tartan", "Labels": {"dev.tartan.made-by": "agent"}});
         let listed = json!([by_agent, {"Id": "2b", "Name": "blue", "Labels": {}}]);
         let names: Vec<String> = read(&listed).into_iter().map(|network| network.name).collect();

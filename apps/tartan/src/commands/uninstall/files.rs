@@ -15,7 +15,7 @@ use tartan_api::netavark::DRIVER;
 use tartan_api::verb::Uninstalled;
 use tartan_rpc::DelQueue;
 
-use super::places::Places;
+use super::places::AgentPaths;
 use super::store;
 
 /// Path of the CNI plugin in the Debian package. Uninstall keeps this file and symlinks to it, like the package's other
@@ -64,7 +64,7 @@ const RECORDS: [&str; 2] = ["records.db", "mesh.db"];
 const RUN: [&str; 8] =
     ["mesh", "mesh.new", "unsaved", "unsaved.new", "forwarding", "forwarding.new", "swept", "swept.new"];
 /// Suffixes of a database's files: the database itself, SQLite's auxiliary files, and the file that the store's watchers use.
-const BESIDE: [&str; 4] = ["", "-wal", "-shm", ".watch"];
+const DATABASE_SUFFIXES: [&str; 4] = ["", "-wal", "-shm", ".watch"];
 
 /// Tartan's files on this node: those to remove (`ours`), and those to keep, each with the reason (`kept`).
 pub(crate) struct Files {
@@ -73,7 +73,7 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    pub(crate) fn find(places: &Places) -> Files {
+    pub(crate) fn find(places: &AgentPaths) -> Files {
         let mut files = Files { ours: of_runtime(places), kept: Vec::new() };
         files.ours.extend(sockets(places));
         let dels = DelQueue::beside(&places.socket());
@@ -90,21 +90,21 @@ impl Files {
     }
 
     /// Returns only the files that the container runtime uses: the plugin, and the configurations that call it.
-    pub(crate) fn of_runtime(&self, places: &Places) -> Vec<PathBuf> {
+    pub(crate) fn of_runtime(&self, places: &AgentPaths) -> Vec<PathBuf> {
         let dirs = [places.cni_config.clone(), places.cni_plugins.clone()].into_iter();
         let dirs: Vec<PathBuf> = dirs.chain(places.podman_networks()).collect();
         self.ours.iter().filter(|path| dirs.iter().any(|dir| path.starts_with(dir))).cloned().collect()
     }
 
     /// Excludes the saved sysctl values and the node's ID from removal, because the next attempt needs them.
-    pub(crate) fn keep_memory(&mut self, places: &Places) {
+    pub(crate) fn keep_retry_state(&mut self, places: &AgentPaths) {
         let memory = [places.saved_settings(), places.id()];
         self.ours.retain(|path| !memory.contains(path));
     }
 
     /// Marks the cluster's SQLite store for removal if it is in this node's state directory and no other node uses it.
     /// Otherwise records why it is kept.
-    fn take_database(&mut self, places: &Places) {
+    fn take_database(&mut self, places: &AgentPaths) {
         let Some(path) = places.database().filter(|path| is_there(path)) else { return };
         let mut keep = |why: &str| self.kept.push(format!("{}: {why}", path.display()));
         if path.parent() != Some(places.state.as_path()) {
@@ -128,34 +128,35 @@ fn database(path: &Path) -> Vec<PathBuf> {
         name.push(end);
         PathBuf::from(name)
     };
-    BESIDE.iter().map(beside).filter(|path| is_there(path)).collect()
+    DATABASE_SUFFIXES.iter().map(beside).filter(|path| is_there(path)).collect()
 }
 
 /// Returns the agent's sockets. They are matched by name, because other programs may have sockets in the same directory. Also
 /// returns the temporary directories that remain if an agent was stopped while it created a socket.
-fn sockets(places: &Places) -> Vec<PathBuf> {
+fn sockets(places: &AgentPaths) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let of_docker = places.run.join(docker::SOCKET);
     for socket in [places.socket(), of_docker].into_iter().chain(places.metrics.clone()) {
         let kind = |path: &Path| path.symlink_metadata().ok().map(|file| file.file_type());
-        found.extend(made_in(&socket).filter(|path| kind(path).is_some_and(|kind| kind.is_dir())));
+        found.extend(staging_directory(&socket).filter(|path| kind(path).is_some_and(|kind| kind.is_dir())));
         found.extend(Some(socket).filter(|path| kind(path).is_some_and(|kind| kind.is_socket())));
     }
     found
 }
 
 /// Returns the temporary directory in which the agent creates a socket before moving it to its final path.
-fn made_in(socket: &Path) -> Option<PathBuf> {
+fn staging_directory(socket: &Path) -> Option<PathBuf> {
     let mut name = OsString::from(".");
     name.push(socket.file_name()?);
     Some(socket.with_file_name(name))
 }
 
 /// Returns the runtime configurations that call Tartan's plugin, the plugin itself, and its copy named `loopback`.
-fn of_runtime(places: &Places) -> Vec<PathBuf> {
+fn of_runtime(places: &AgentPaths) -> Vec<PathBuf> {
     let folders = [places.cni_config.clone()].into_iter().chain(places.podman_networks());
     let entries = folders.flat_map(fs::read_dir).flatten().flatten();
-    let mut found: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(|path| calls_us(path)).collect();
+    let mut found: Vec<PathBuf> =
+        entries.map(|entry| entry.path()).filter(|path| calls_tartan_plugin(path)).collect();
     found.sort();
     let packaged = Path::new(PACKAGED);
     let is_of_package =
@@ -172,7 +173,7 @@ fn of_runtime(places: &Places) -> Vec<PathBuf> {
 ///
 /// # Errors
 /// Fails if the plugin cannot be read or written.
-pub(crate) fn keep_plugin(places: &Places) -> Result<()> {
+pub(crate) fn keep_plugin(places: &AgentPaths) -> Result<()> {
     let path = places.cni_plugins.join(PLUGIN);
     if !fs::read_link(&path).is_ok_and(|to| to == Path::new(PACKAGED)) {
         return Ok(());
@@ -181,7 +182,7 @@ pub(crate) fn keep_plugin(places: &Places) -> Result<()> {
     tartan_files::replace(&path, &program, 0o755).with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn calls_us(path: &Path) -> bool {
+fn calls_tartan_plugin(path: &Path) -> bool {
     let known = path.extension().is_some_and(|end| end == "conflist" || end == "conf" || end == "json");
     let is_file = path.symlink_metadata().is_ok_and(|file| file.is_file() && file.len() <= MAX_CONFIG);
     if !known || !is_file {
@@ -227,7 +228,7 @@ fn remove_tree(path: &Path) -> io::Result<()> {
 }
 
 /// Removes Tartan's directories if they are empty.
-pub(crate) fn remove_folders(places: &Places, outcome: &mut Uninstalled) {
+pub(crate) fn remove_folders(places: &AgentPaths, outcome: &mut Uninstalled) {
     // podman recreates its networks directory when it needs it.
     places.podman_networks().into_iter().for_each(|folder| drop(fs::remove_dir(folder)));
     for folder in [&places.run, &places.state] {

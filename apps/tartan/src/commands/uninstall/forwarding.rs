@@ -9,14 +9,14 @@ use tartan_kernel::Leftovers;
 use tartan_kernel::sysctl::Saved;
 use tartan_model::{Family, IfName};
 
-use super::places::Places;
+use super::places::AgentPaths;
 
 /// Bridges of other programs that need IP forwarding, each with its address family.
 pub(super) struct Forwarding(BTreeSet<(Family, IfName)>);
 
 impl Forwarding {
     /// Finds the bridges that need forwarding. Errors are ignored here, because the steps that clean up the kernel report them.
-    pub(super) fn find(places: &Places) -> Forwarding {
+    pub(super) fn find(places: &AgentPaths) -> Forwarding {
         let bridges = Leftovers::open(places.pins.clone()).and_then(|mut kernel| kernel.routed_bridges());
         Forwarding(bridges.unwrap_or_default())
     }

@@ -29,7 +29,7 @@ const MAX_FILE: u64 = 64 << 10;
 /// The keys of the agent's configuration that uninstall needs to locate things. Other keys are ignored: the agent validates
 /// them.
 #[derive(Debug, Default, Deserialize)]
-struct Configured {
+struct ConfigFile {
     store: Option<String>,
     state_dir: Option<PathBuf>,
     run_dir: Option<PathBuf>,
@@ -47,7 +47,7 @@ struct Configured {
 
 /// Locations of the agent's files, sockets and store on this node.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct AgentPaths {
     /// The agent's configuration file. Uninstall does not remove it.
     pub(crate) config: Option<PathBuf>,
     pub(crate) store: String,
@@ -72,12 +72,12 @@ pub(crate) struct Places {
     netns: Option<PathBuf>,
 }
 
-impl Places {
+impl AgentPaths {
     /// Resolves each location from flags, the environment and the configuration file, in this order, as the agent does.
     ///
     /// This command has no flags for the etcd credentials, the metrics address, or the BPF and sysctl directories. A user who
     /// passed those to the agent as flags must set the equivalent environment variables.
-    pub(crate) fn find(shared: &Shared, args: &Uninstall) -> Result<Places> {
+    pub(crate) fn find(shared: &Shared, args: &Uninstall) -> Result<AgentPaths> {
         if shared.socket.is_some() {
             let usage =
                 "uninstall finds the agent through its configuration file: use --config, not --socket";
@@ -92,14 +92,14 @@ impl Places {
         let named = args.config.clone().or_else(|| of_lab("tartand.toml"));
         let config = named.clone().or_else(|| Some(CONFIG.into()).filter(|path: &PathBuf| path.exists()));
         let configured =
-            config.as_deref().map_or(Ok(Configured::default()), |path| read(path, args.config.is_some()))?;
+            config.as_deref().map_or(Ok(ConfigFile::default()), |path| read(path, args.config.is_some()))?;
         let usual_store = |state: &Path| format!("sqlite://{}", state.join("tartan.db").display());
         let state = args.state_dir.clone().or(configured.state_dir).unwrap_or_else(|| STATE.into());
         let run = args.run_dir.clone().or(configured.run_dir).unwrap_or_else(|| RUN.into());
         let store = args.store.clone().or(configured.store).unwrap_or_else(|| usual_store(Path::new(STATE)));
         let machine = (run == Path::new(RUN) && netns.is_none()).then(|| PathBuf::from("/"));
         let docker = machine.as_ref().filter(|_| store != KUBERNETES).map(|_| PathBuf::from(DOCKER));
-        Ok(Places {
+        Ok(AgentPaths {
             config: config.filter(|path| path.exists()),
             store,
             pins: Pins::new(&run, path_in("TARTAN_BPF_DIR").or(configured.bpf_dir)),
@@ -200,10 +200,10 @@ fn in_lab(lab: &str, node: &str) -> Result<(PathBuf, PathBuf), Usage> {
 
 /// Reads the agent's configuration file. A missing file is an error only if `must` is true, that is, if the user named the
 /// file.
-fn read(path: &Path, must: bool) -> Result<Configured, Usage> {
+fn read(path: &Path, must: bool) -> Result<ConfigFile, Usage> {
     let wrong = |what: String| Usage(format!("{}: {what}; nothing was changed", path.display()));
     match fs::metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound && !must => return Ok(Configured::default()),
+        Err(error) if error.kind() == ErrorKind::NotFound && !must => return Ok(ConfigFile::default()),
         Err(error) => return Err(wrong(format!("cannot be read: {error}"))),
         Ok(file) if file.len() > MAX_FILE => {
             return Err(wrong(format!("larger than {MAX_FILE} bytes, the limit for a configuration file")));

@@ -10,37 +10,37 @@ use tartan_model::NodeId;
 use tartan_store::{BlockKey, EntryKey, NODES, Sqlite, Store, StoreError, blocks_of, withdraw};
 use tartan_store_etcd::{Etcd, EtcdUrl};
 
-use super::places::{KUBERNETES, Places};
+use super::places::{AgentPaths, KUBERNETES};
 
 /// Value of the `store` setting that selects the gossip store, which the nodes replicate among themselves.
 const GOSSIP: &str = "gossip";
 
 /// The node ID as the agent saves it in `node.json`.
 #[derive(Deserialize)]
-struct Kept {
+struct SavedNodeId {
     id: NodeId,
 }
 
 /// Returns this node's saved ID. Returns `None` if the file cannot be read, or if the store is Kubernetes: its objects are
 /// deleted by `kubectl tartan uninstall`, or together with the Node.
-fn id(places: &Places) -> Option<NodeId> {
+fn id(places: &AgentPaths) -> Option<NodeId> {
     if places.store == KUBERNETES {
         return None;
     }
-    let kept: Kept = serde_json::from_slice(&fs::read(places.id()).ok()?).ok()?;
+    let kept: SavedNodeId = serde_json::from_slice(&fs::read(places.id()).ok()?).ok()?;
     Some(kept.id)
 }
 
 /// Returns a message that says why the store cannot be updated, and how to remove the node from another node. The message
 /// includes the ID, because uninstall deletes the file that holds it.
-fn elsewhere(why: &dyn fmt::Display, id: NodeId) -> String {
+fn manual_removal_hint(why: &dyn fmt::Display, id: NodeId) -> String {
     format!(
         "cannot remove this node from the store: {why}; if `tartan nodes` still lists this node, run `tartan node leave {id}` on another node"
     )
 }
 
 /// Opens the store, or returns why it cannot be opened.
-fn open(places: &Places) -> Result<Arc<dyn Store>, String> {
+fn open(places: &AgentPaths) -> Result<Arc<dyn Store>, String> {
     let wrong = |error: &dyn fmt::Display| format!("{}: {error}", places.store);
     if let Some(file) = places.database() {
         // Opening a missing database file would create it.
@@ -59,10 +59,10 @@ fn open(places: &Places) -> Result<Arc<dyn Store>, String> {
 
 /// Describes for the user what uninstall will change in the store, or why it cannot change the store. Returns `None` if there
 /// is nothing to do.
-pub(crate) fn plan(places: &Places) -> Option<String> {
+pub(crate) fn plan(places: &AgentPaths) -> Option<String> {
     let id = id(places)?;
     match open(places).and_then(|store| known(store.as_ref(), id).map_err(|error| error.to_string())) {
-        Err(why) => Some(elsewhere(&why, id)),
+        Err(why) => Some(manual_removal_hint(&why, id)),
         Ok((false, 0)) => None,
         Ok((_, blocks)) => Some(format!("node {id} leaves the cluster and releases {blocks} blocks")),
     }
@@ -74,18 +74,20 @@ fn known(store: &dyn Store, id: NodeId) -> Result<(bool, usize), StoreError> {
 }
 
 /// Removes this node from the store, and records the result in `outcome`.
-pub(crate) fn leave(places: &Places, outcome: &mut Uninstalled) {
+pub(crate) fn leave(places: &AgentPaths, outcome: &mut Uninstalled) {
     let Some(id) = id(places) else { return };
-    match open(places).and_then(|store| take_out(store.as_ref(), id).map_err(|error| error.to_string())) {
+    match open(places)
+        .and_then(|store| remove_from_store(store.as_ref(), id).map_err(|error| error.to_string()))
+    {
         Ok(freed) => {
             let block = |BlockKey { network, block }| ReleasedBlock { network, block };
             outcome.blocks.extend(freed.into_iter().map(block));
         }
-        Err(why) => outcome.kept.push(elsewhere(&why, id)),
+        Err(why) => outcome.kept.push(manual_removal_hint(&why, id)),
     }
 }
 
-fn take_out(store: &dyn Store, id: NodeId) -> Result<Vec<BlockKey>, StoreError> {
+fn remove_from_store(store: &dyn Store, id: NodeId) -> Result<Vec<BlockKey>, StoreError> {
     let freed = withdraw(store, id)?;
     let id = id.to_string();
     for lease in store.leases()?.into_iter().filter(|lease| lease.holder == id) {
@@ -95,7 +97,7 @@ fn take_out(store: &dyn Store, id: NodeId) -> Result<Vec<BlockKey>, StoreError> 
 }
 
 /// Returns the number of other nodes in the store, or `None` if the store cannot be read.
-pub(crate) fn others(places: &Places) -> Option<usize> {
+pub(crate) fn others(places: &AgentPaths) -> Option<usize> {
     let own = id(places).map(|id| EntryKey::Node(id).to_string());
     let store = open(places).ok()?;
     let entries = store.list(NODES).ok()?.entries;

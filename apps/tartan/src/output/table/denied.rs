@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_requests_have_a_table_of_their_own() {
+    fn denied_requests_have_their_own_table() {
         let row = |reason: &str, request: Value| -> DeniedRow {
             let ends = [("jobs/batch", "10.7.0.2"), ("shop/web", "10.7.0.3")];
             let [from, to] = ends.map(|(pod, address)| json!({"pod": pod, "address": address}));

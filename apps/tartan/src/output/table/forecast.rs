@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn protocols_of_the_same_ends_are_one_row() {
+    fn protocols_between_the_same_endpoints_share_a_row() {
         let (all, web) = ([ALL.to_owned()], ["80".to_owned(), "8000-8080".to_owned()]);
         let shown = |tcp: &[String]| {
             let mut rows = ByProtocol::from([("udp", all.as_slice()), ("sctp", all.as_slice())]);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_have_a_column_if_a_change_is_about_some() {
+    fn requests_column_appears_only_if_requests_change() {
         let group = |name: &str| PartyGroup { names: vec![name.into()], count: 1, namespace: None };
         let change = |before, after, calls: [&[&str]; 2]| {
             let [calls_before, calls_after] =
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_names_the_first_are_shown() {
+    fn a_large_group_shows_only_its_first_names() {
         let names: Vec<String> = (1..=20).map(|number| format!("web-{number}")).collect();
         let text = group(&PartyGroup { names, count: 50, namespace: None });
         assert_eq!(text, "web-1, web-2, web-3, web-4 and 46 more");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tartan_api::verb::{Status, Uninstalled};
 
-use super::{Layout, Rows, some_of, yes};
+use super::{Layout, Rows, listed_section, yes};
 
 /// Renders one status row per node. `missing` holds the nodes that did not respond, with the reason.
 pub(crate) fn statuses(nodes: &[(String, Status)], missing: &BTreeMap<String, String>) -> String {
@@ -56,7 +56,7 @@ pub(crate) fn cluster_uninstall_plan(nodes: &BTreeMap<String, Vec<String>>) -> S
     let mut text = String::from("Tartan will be removed from these nodes, one at a time:\n");
     for (node, pods) in nodes {
         text += &format!("  {node}\n");
-        text += &some_of("pods lose their network", pods);
+        text += &listed_section("pods lose their network", pods);
     }
     if nodes.values().any(|pods| !pods.is_empty()) {
         text += "These pods stay in Terminating until their node has another network plugin: drain the nodes \
@@ -74,7 +74,7 @@ pub(crate) fn cluster_uninstalled(
     let failed: String = nodes
         .iter()
         .filter(|(_, outcome)| !outcome.failed.is_empty())
-        .map(|(node, outcome)| format!("{node}\n{}", some_of("failed", &outcome.failed)))
+        .map(|(node, outcome)| format!("{node}\n{}", listed_section("failed", &outcome.failed)))
         .collect();
     if failed.is_empty() {
         let plural = if nodes.len() == 1 { "" } else { "s" };

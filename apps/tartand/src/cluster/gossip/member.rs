@@ -362,7 +362,7 @@ impl Member {
 
     /// Removes the NAT addresses that other members no longer report.
     pub(super) fn expire_nat(&mut self, now: Moment) {
-        let is_alone = self.mesh.hears_nobody();
+        let is_alone = self.mesh.is_isolated_from_mesh();
         self.change_nat(|nat| nat.expire(is_alone, now));
     }
 

@@ -323,7 +323,7 @@ impl Worker {
     fn poll(&mut self, now: Moment) {
         self.passwords.read();
         // An isolated node repeats the DNS lookups: its peers may have new addresses after a power cut or suspend.
-        let is_alone = self.member.as_ref().is_none_or(|member| member.mesh().hears_nobody());
+        let is_alone = self.member.as_ref().is_none_or(|member| member.mesh().is_isolated_from_mesh());
         if now >= self.look_up_at && (is_alone || !self.has_looked_up) {
             self.look_up_at = now + DNS_INTERVAL;
             let commands = self.commands.clone();

@@ -150,7 +150,7 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
     });
     for missing in [OLDER, NEWER] {
         let server = start_server();
-        server.list_apart();
+        server.reject_streaming_lists();
         fill(&server, &granted, &missing);
         server.put("/api/v1/nodes/n-1", json!({}));
         server.put("/api/v1/nodes/old", json!({"metadata": {"labels": {"tartan.dev/agent": "disabled"}}}));
@@ -197,7 +197,7 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         use_all(&mut node, &["get"]);
         let is_in_doubt = |row: &ConditionRow| row.code == "StoreUnavailable";
         node.until_status(|status| status.conditions.iter().any(is_in_doubt));
-        server.mend_lists();
+        server.clear_list_faults();
         node.until_status(|status| !status.conditions.iter().any(is_in_doubt));
         server.set_calico_server(false);
         node.until(|_| {

@@ -54,7 +54,7 @@ fn a_rejected_route_is_shown_and_counts() {
 }
 
 #[test]
-fn a_plan_tells_what_new_settings_do_to_routes() {
+fn a_plan_predicts_the_route_changes_of_new_settings() {
     let mut net = Net::new(&[65001, 65002], &[(1, 2)]);
     net.announce(1, &[PREFIX, "fd01::/64"]);
     let speaker = &net.speakers[&address(2)];

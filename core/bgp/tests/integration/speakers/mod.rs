@@ -54,7 +54,7 @@ fn routes_pass_an_as_and_do_not_come_back() {
 }
 
 #[test]
-fn internal_peers_do_not_pass_on_what_internal_peers_say() {
+fn routes_from_internal_peers_are_not_sent_to_internal_peers() {
     let mut net = Net::new(&[64512, 64512, 64512], &[(1, 2), (2, 3)]);
     net.announce(1, &["10.1.0.0/24"]);
     assert_eq!(net.next_hops(2, "10.1.0.0/24"), [address(1)]);
@@ -62,7 +62,7 @@ fn internal_peers_do_not_pass_on_what_internal_peers_say() {
 }
 
 #[test]
-fn a_new_password_takes_a_new_connection_and_other_settings_do_not() {
+fn a_new_password_needs_a_new_connection_and_other_settings_do_not() {
     let mut net = Net::new(&[64512, 64512], &[(1, 2)]);
     let (before, now) = (net.ends.clone(), net.now);
     let set = |config: PeerConfig| {
@@ -79,7 +79,7 @@ fn a_new_password_takes_a_new_connection_and_other_settings_do_not() {
 
 /// Users set a new password on one side first. The session is down until the other side has it too.
 #[test]
-fn a_new_password_costs_no_route() {
+fn a_new_password_loses_no_routes() {
     let mut net = Net::new(&[64512, 64512], &[(1, 2)]);
     net.announce(1, &["10.1.0.0/24"]);
     net.announce(2, &["10.2.0.0/24"]);
@@ -98,7 +98,7 @@ fn a_new_password_costs_no_route() {
 }
 
 #[test]
-fn a_wrong_as_number_that_is_corrected_costs_no_route() {
+fn correcting_a_wrong_as_number_loses_no_routes() {
     let mut net = Net::new(&[64512, 64512], &[(1, 2)]);
     net.announce(1, &["10.1.0.0/24"]);
     net.announce(2, &["10.2.0.0/24"]);
@@ -112,7 +112,7 @@ fn a_wrong_as_number_that_is_corrected_costs_no_route() {
 
 /// By default, BIRD and FRR keep the routes of restarting peers, but do not offer graceful restart for their own routes.
 #[test]
-fn a_new_setting_costs_no_route_of_a_router_that_does_not_restart_gracefully() {
+fn a_new_setting_keeps_the_routes_of_a_router_without_graceful_restart() {
     let [before, after] = [1, 2].map(ConnectionId);
     let mut speaker = greeted(before);
     let (all, end) = (["10.2.0.0/24", "10.3.0.0/24"], Message::Update.encode(&[0; 4]));
@@ -135,7 +135,7 @@ fn a_new_setting_costs_no_route_of_a_router_that_does_not_restart_gracefully() {
 
 /// If both sides connect at the same moment, each may refuse the connection that the other one keeps.
 #[test]
-fn the_speaker_with_the_higher_address_waits_to_be_called() {
+fn the_speaker_with_the_higher_address_delays_connecting() {
     for (own, other, is_first) in [(1, 2, true), (2, 1, false)] {
         let mut speaker = Speaker::new(config(64512, own), false, 1);
         let has_called =
@@ -163,7 +163,7 @@ fn communities_keep_routes_inside() {
 
 /// RFC 8326: speaker 1 is shutting down gracefully, 2 also announces one of its prefixes, and 4 is in the same AS as 1.
 #[test]
-fn a_route_that_is_about_to_go_is_used_only_where_there_is_no_other() {
+fn a_graceful_shutdown_route_is_used_only_as_a_last_resort() {
     let mut net = Net::new(&[65001, 65002, 65003, 65001], &[(1, 3), (2, 3), (1, 4)]);
     let communities = vec![AnyCommunity::Plain(Community::GRACEFUL_SHUTDOWN)];
     let own = ["10.1.0.0/24", "10.2.0.0/24"].map(|prefix| (cidr(prefix), communities.clone()));
@@ -220,7 +220,7 @@ fn a_restarting_peer_keeps_its_routes_and_a_leaving_one_does_not() {
 }
 
 #[test]
-fn a_peer_may_keep_routes_for_a_time_of_its_own() {
+fn the_restart_time_can_be_set_for_each_peer() {
     let mut net = Net::new(&[64512, 64512], &[(1, 2)]);
     net.configure(1, 2, |peer| peer.restart_time = Some(10));
     // The new restart time takes effect with the next session.
@@ -254,7 +254,7 @@ fn a_peer_that_cannot_be_reached_loses_its_routes_at_once_and_comes_back_at_once
 
 /// RFC 5882, section 4.3.2: BFD fails whenever a peer restarts.
 #[test]
-fn the_routes_of_a_restarting_peer_go_only_with_its_kernel() {
+fn a_restarting_peer_loses_its_routes_only_if_its_kernel_is_down() {
     let mut net = Net::new(&[64512, 64512], &[(1, 2)]);
     net.announce(1, &["10.1.0.0/24"]);
     let now = net.now;
@@ -268,7 +268,7 @@ fn the_routes_of_a_restarting_peer_go_only_with_its_kernel() {
 }
 
 #[test]
-fn a_speaker_knows_when_it_has_heard_everything() {
+fn a_speaker_reports_initial_convergence() {
     let net = Net::new(&[64512, 64512, 64512], &[(1, 2)]);
     assert_eq!(net.settled.len(), 3, "all peers answer, or there are none");
     // The speaker waits for an unreachable peer until the restart time expires.
@@ -285,7 +285,7 @@ fn a_speaker_knows_when_it_has_heard_everything() {
 }
 
 #[test]
-fn a_peer_that_leaks_a_table_is_shut_out() {
+fn a_peer_that_exceeds_its_prefix_limit_is_disconnected() {
     let mut net = Net::new(&[65001, 65002], &[(1, 2)]);
     let own = (0..=100_u8).map(|number| (cidr(&format!("10.{number}.0.0/16")), Vec::new())).collect();
     net.speaker(1).set_own(own);
@@ -324,7 +324,7 @@ fn a_peer_that_cannot_be_reached_has_a_reason() {
 }
 
 #[test]
-fn a_wrong_as_is_told_to_both_sides() {
+fn a_wrong_as_is_reported_on_both_sides() {
     let mut net = Net::new(&[65001, 65002], &[]);
     let now = net.now;
     net.speaker(1).set_peers(&BTreeMap::from([(address(2), peer(65099))]), now);
@@ -340,7 +340,7 @@ fn a_wrong_as_is_told_to_both_sides() {
 
 /// After an error, BIRD closes all connections without a NOTIFICATION for a minute or more.
 #[test]
-fn a_reason_stays_until_there_is_a_better_one() {
+fn the_last_error_is_kept_until_a_more_informative_one_occurs() {
     const WRONG_AS: [u8; 2] = [2, 2];
     let (mut session, now) = (session(), Duration::ZERO);
     let refusal = Message::Notification.encode(&WRONG_AS);
@@ -412,7 +412,7 @@ fn a_session_gives_way_only_to_a_peer_that_restarts_gracefully() {
 /// RFC 8538: the second peer lists no families, as FRR does by default. It would lose its own routes on a restart, but it still
 /// keeps those of its peers.
 #[test]
-fn who_leaves_ends_its_routes_also_at_peers_that_keep_them_past_notifications() {
+fn shutdown_sends_a_hard_reset_to_peers_that_keep_routes_after_notifications() {
     const CEASE_AND_HARD_RESET: [u8; 2] = [6, 9];
     let id = ConnectionId(1);
     for families in [Family::ALL.as_slice(), &[]] {
@@ -478,7 +478,7 @@ fn announce(next_hop: IpAddr, prefixes: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn the_routes_of_a_peer_that_tells_their_end_are_waited_for() {
+fn the_speaker_waits_for_end_of_rib_from_a_peer_that_sends_it() {
     let id = ConnectionId(1);
     let mut speaker = greeted(id);
     let end = Message::Update.encode(&[0; 4]);
@@ -538,7 +538,7 @@ proptest! {
 }
 
 #[test]
-fn reasons_are_words() {
+fn notifications_are_displayed_as_text() {
     let reason = Notification::cease(Cease::MaxPrefixes).to_string();
     assert_eq!(reason, "too many prefixes");
     let hard = |data: &[u8]| Notification { code: 6, subcode: 9, data: data.into() }.to_string();

@@ -37,7 +37,7 @@ fn clients_of_a_reflector_reach_each_other() {
 
 /// Speaker 2 is a client of reflector 1, and speakers 3 and 4 are not.
 #[test]
-fn only_clients_get_the_routes_of_peers_that_are_none() {
+fn routes_of_non_clients_are_reflected_only_to_clients() {
     let mut net = Net::new(&[ASN; 4], &[(1, 2), (1, 3), (1, 4)]);
     set_clients(&mut net, 1, &[2]);
     let prefixes = ["10.2.0.0/24", "10.3.0.0/24"];

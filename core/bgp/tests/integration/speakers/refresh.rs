@@ -23,7 +23,7 @@ fn end_of_rib() -> Vec<u8> {
 }
 
 /// Passes bytes from the peer to the speaker, and returns the prefixes that are then in its table.
-fn hear(speaker: &mut Speaker, bytes: &[u8]) -> Vec<String> {
+fn receive_bytes(speaker: &mut Speaker, bytes: &[u8]) -> Vec<String> {
     speaker.handle(address(2), SessionInput::Received(ID, bytes), Duration::ZERO);
     speaker.table().prefixes().map(ToString::to_string).collect()
 }
@@ -44,27 +44,31 @@ fn sent(speaker: &mut Speaker) -> Vec<(Message, Option<u8>)> {
 }
 
 #[test]
-fn what_a_peer_does_not_announce_again_is_gone() {
+fn routes_missing_from_a_refresh_are_removed() {
     let mut speaker = greeted(ID);
     let all = ["10.2.0.0/24", "10.3.0.0/24"];
-    assert_eq!(hear(&mut speaker, &announce(address(2), &all)), all);
-    assert_eq!(hear(&mut speaker, &[refresh(BEGIN), refresh(END)].concat()), all, "before End-of-RIB");
-    assert_eq!(hear(&mut speaker, &end_of_rib()), all);
-    assert_eq!(hear(&mut speaker, &[refresh(BEGIN), announce(address(2), &all[..1])].concat()), all);
-    assert_eq!(hear(&mut speaker, &refresh(END)), all[..1]);
+    assert_eq!(receive_bytes(&mut speaker, &announce(address(2), &all)), all);
+    assert_eq!(
+        receive_bytes(&mut speaker, &[refresh(BEGIN), refresh(END)].concat()),
+        all,
+        "before End-of-RIB"
+    );
+    assert_eq!(receive_bytes(&mut speaker, &end_of_rib()), all);
+    assert_eq!(receive_bytes(&mut speaker, &[refresh(BEGIN), announce(address(2), &all[..1])].concat()), all);
+    assert_eq!(receive_bytes(&mut speaker, &refresh(END)), all[..1]);
 }
 
 #[test]
-fn a_peer_that_asks_gets_all_routes_between_marks() {
+fn a_refresh_request_is_answered_with_all_routes_between_markers() {
     let mut speaker = greeted(ID);
     speaker.set_own(BTreeMap::from([(cidr("10.1.0.0/24"), Vec::new())]));
     sent(&mut speaker);
     let update = (Message::Update, None);
-    hear(&mut speaker, &refresh(REQUEST));
+    receive_bytes(&mut speaker, &refresh(REQUEST));
     assert_eq!(sent(&mut speaker), [update], "before End-of-RIB");
-    hear(&mut speaker, &end_of_rib());
+    receive_bytes(&mut speaker, &end_of_rib());
     sent(&mut speaker);
-    hear(&mut speaker, &refresh(REQUEST));
+    receive_bytes(&mut speaker, &refresh(REQUEST));
     let marks = [BEGIN, END].map(|subtype| (Message::RouteRefresh, Some(subtype)));
     assert_eq!(sent(&mut speaker), [marks[0], update, marks[1]]);
 }

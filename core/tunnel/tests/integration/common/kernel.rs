@@ -13,7 +13,7 @@ const UDP: u8 = 17;
 
 /// A single packet, or a GSO super-packet that combines several packets of one flow.
 #[derive(Debug, Clone)]
-pub(crate) struct Row {
+pub(crate) struct GsoPacket {
     pub(crate) from: IpAddr,
     pub(crate) to: IpAddr,
     pub(crate) is_tcp: bool,
@@ -22,7 +22,7 @@ pub(crate) struct Row {
     /// Payload bytes in each segment except the last, or `None` for a single packet.
     pub(crate) segment: Option<usize>,
     /// True if the checksum is not computed yet. Always true if there are segments.
-    pub(crate) has_open_checksum: bool,
+    pub(crate) has_partial_checksum: bool,
     /// The TCP flags.
     pub(crate) flags: u8,
     pub(crate) ecn: u8,
@@ -31,21 +31,21 @@ pub(crate) struct Row {
 }
 
 /// Returns a UDP datagram with this payload, whose checksum is not computed yet.
-pub(crate) fn datagram(from: &str, to: &str, payload: &[u8]) -> Row {
-    Row {
+pub(crate) fn datagram(from: &str, to: &str, payload: &[u8]) -> GsoPacket {
+    GsoPacket {
         from: from.parse().unwrap(),
         to: to.parse().unwrap(),
         is_tcp: false,
         payload: payload.to_vec(),
         segment: None,
-        has_open_checksum: true,
+        has_partial_checksum: true,
         flags: 0x10,
         ecn: 0,
         number: 0,
     }
 }
 
-impl Row {
+impl GsoPacket {
     /// Returns the bytes that a read from the TUN device would return for this packet.
     pub(crate) fn read(&self) -> Vec<u8> {
         let transport = if self.is_tcp { self.tcp() } else { self.udp() };
@@ -77,7 +77,7 @@ impl Row {
         let at = start + if self.is_tcp { 16 } else { 6 };
         let pseudo = sum(&[&pseudo_header(&packet, start)]);
         packet[at..at + 2].copy_from_slice(&pseudo.to_be_bytes());
-        if !self.has_open_checksum {
+        if !self.has_partial_checksum {
             let sum = !sum(&[&packet[start..]]);
             packet[at..at + 2].copy_from_slice(&sum.to_be_bytes());
         }
@@ -87,7 +87,7 @@ impl Row {
             (Some(_), true, false) => 4,
             (Some(_), false, _) => 5,
         };
-        let mut head = vec![u8::from(self.has_open_checksum), kind];
+        let mut head = vec![u8::from(self.has_partial_checksum), kind];
         for number in [start + transport.len(), self.segment.unwrap_or(0), start, at - start] {
             head.extend((number as u16).to_ne_bytes());
         }

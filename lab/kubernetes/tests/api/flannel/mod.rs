@@ -11,27 +11,27 @@ use tartan_kubernetes::{Agents, run};
 use tartan_netlab::agent;
 use tartan_scenarios::{Probe, wait_until};
 
-use crate::stage::{CATCH_UP, answers, netns, on_newest};
+use crate::stage::{SYNC_TIMEOUT, answers, netns, on_newest};
 use node::FlannelNode;
 
 /// A pod's network namespace and its address.
 type Pod = (PathBuf, IpAddr);
 
 #[test]
-fn pods_of_flannel_and_of_tartan_reach_each_other_while_nodes_move_over() {
+fn flannel_and_tartan_pods_reach_each_other_during_migration() {
     on_newest("flannel", &[&["10.244.1.0/24"]], &["vxlan.vni=1", "vxlan.port=8472"], |agents| {
         let mut moved = vec![add_pod(agents, "n1")];
         let mut left = Vec::from([2, 3].map(|number| FlannelNode::start(agents, number)));
-        wait_until_all_talk(&moved, &left);
+        wait_until_all_connected(&moved, &left);
         while let Some(node) = left.pop() {
             // Pods on the other nodes must not lose packets while this node migrates.
             let others = left.iter().map(FlannelNode::pod).chain(moved[1..].iter().cloned());
             let probe = |(_, address): Pod| Probe::start(&moved[0].0, address, Duration::from_millis(10));
             let probes: Vec<Probe> = others.map(probe).collect();
             assert_eq!(probes.len(), 1);
-            move_over(agents, &node);
+            migrate_node(agents, &node);
             moved.push(add_pod(agents, &node.name()));
-            wait_until_all_talk(&moved, &left);
+            wait_until_all_connected(&moved, &left);
             for outcome in probes.into_iter().map(Probe::finish) {
                 assert!(outcome.lost.is_empty(), "while {} moved: {outcome:?}", node.name());
             }
@@ -45,7 +45,7 @@ fn policies_match_the_pods_of_nodes_that_have_not_moved() {
     on_newest("canal", &[&["10.244.1.0/24"]], &["vxlan.vni=1", "vxlan.port=8472"], |agents| {
         let server = agents.add_pod("n1", "server", &[("app", "server")]).unwrap().addresses[0];
         let left = [2, 3].map(|number| FlannelNode::start(agents, number));
-        wait_until_all_talk(&[(netns(agents, "server"), server)], &left);
+        wait_until_all_connected(&[(netns(agents, "server"), server)], &left);
         let kubectl = |words: &[&str]| run(&mut agents.control().kubectl(words)).unwrap();
         let spec = json!({"nodeName": "n2", "containers": [{"name": "c", "image": "none"}]});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "old-2", "labels": {"app": "friend"}}, "spec": spec});
@@ -56,10 +56,10 @@ fn policies_match_the_pods_of_nodes_that_have_not_moved() {
             json!({"status": {"podIP": left[0].pod().1, "podIPs": [{"ip": left[0].pod().1}]}}).to_string();
         kubectl(&["patch", "pod", "old-2", "--subresource=status", "--type=merge", "--patch", &status]);
         let verdicts = || [&left[0], &left[1]].map(|node| answers(&node.pod().0, server));
-        wait_until("only the friend is allowed", CATCH_UP, || verdicts() == [true, false]);
+        wait_until("only the friend is allowed", SYNC_TIMEOUT, || verdicts() == [true, false]);
         assert_eq!(crate::changes::edit(agents, &json!({"vxlan": {"port": 4789}}))["reason"], "Held");
         kubectl(&["label", "pod", "old-2", "app-"]);
-        wait_until("it is denied without its label", CATCH_UP, || verdicts() == [false, false]);
+        wait_until("it is denied without its label", SYNC_TIMEOUT, || verdicts() == [false, false]);
     });
 }
 
@@ -70,27 +70,31 @@ fn add_pod(agents: &Agents, node: &str) -> Pod {
 }
 
 /// Migrates one node from flannel to Tartan with the steps of the guide.
-fn move_over(agents: &Agents, node: &FlannelNode<'_>) {
+fn migrate_node(agents: &Agents, node: &FlannelNode<'_>) {
     let name = node.name().parse().unwrap();
     // Simulate draining the node by removing its pod.
     node.run("ip link delete pod");
     run(&mut agents.control().kubectl(&["label", "node", &node.name(), "tartan.dev/agent-"])).unwrap();
     agents.adopt(&name, node.number.into()).unwrap();
-    wait_until("the agent reports the conflicting VXLAN device", CATCH_UP, || {
+    wait_until("the agent reports the conflicting VXLAN device", SYNC_TIMEOUT, || {
         let status = agent::status(agents.name(), &name);
         status.is_ok_and(|status| status.reasons.iter().any(|reason| reason.contains("another VXLAN device")))
     });
     node.run("ip link delete flannel.1; ip link delete cni0");
-    agent::wait_until_healthy(agents.name(), &name, 1, CATCH_UP, &|| Ok(())).unwrap();
+    agent::wait_until_healthy(agents.name(), &name, 1, SYNC_TIMEOUT, &|| Ok(())).unwrap();
 }
 
 /// Waits until every pod reaches every other pod. Meanwhile it simulates flanneld's route updates on the nodes that still run
 /// flannel.
 #[track_caller]
-fn wait_until_all_talk(moved: &[Pod], left: &[FlannelNode<'_>]) {
+fn wait_until_all_connected(moved: &[Pod], left: &[FlannelNode<'_>]) {
     let pods: Vec<Pod> = left.iter().map(FlannelNode::pod).chain(moved.iter().cloned()).collect();
-    wait_until(&format!("all pods reach each other with {} flannel nodes left", left.len()), CATCH_UP, || {
-        left.iter().for_each(FlannelNode::follow_nodes);
-        pods.iter().all(|(from, own)| pods.iter().all(|(_, to)| own == to || answers(from, *to)))
-    });
+    wait_until(
+        &format!("all pods reach each other with {} flannel nodes left", left.len()),
+        SYNC_TIMEOUT,
+        || {
+            left.iter().for_each(FlannelNode::follow_nodes);
+            pods.iter().all(|(from, own)| pods.iter().all(|(_, to)| own == to || answers(from, *to)))
+        },
+    );
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tartan_kubernetes::{Options, PLAIN};
 use tartan_scenarios::{Probe, inside, wait_until};
 
-use crate::common::{PATIENCE, Restore, Shared};
+use crate::common::{Restore, Shared, WAIT_TIMEOUT};
 
 const NODES: [&str; 3] = ["control", "n1", "n2"];
 const HOST_PORT: u16 = 8080;
@@ -68,7 +68,7 @@ fn answers(client: &Path, target: SocketAddr, node: &str) -> bool {
 #[track_caller]
 fn wait_until_all_answer(cluster: &Shared) {
     for (from, to) in ["n1", "n2"].into_iter().flat_map(|from| NODES.map(|to| (from, to))) {
-        wait_until(&format!("a pod on {from} reaches the server on {to} in all ways"), PATIENCE, || {
+        wait_until(&format!("a pod on {from} reaches the server on {to} in all ways"), WAIT_TIMEOUT, || {
             let both = client_on(cluster, from).zip(targets(cluster, to));
             both.is_some_and(|(client, targets)| targets.iter().all(|target| answers(&client, *target, to)))
         });
@@ -115,7 +115,7 @@ fn assert_nothing_is_left(cluster: &Shared) {
             .collect();
         assert!(left.is_empty(), "{}: {left:#?}", node.name());
     }
-    wait_until("no Node has annotations of flannel or of the migration", PATIENCE, || {
+    wait_until("no Node has annotations of flannel or of the migration", WAIT_TIMEOUT, || {
         let annotations = cluster.ok(&["get", "nodes", "--output=jsonpath={.items[*].metadata.annotations}"]);
         !annotations.contains("flannel") && !annotations.contains("migration")
     });
@@ -180,7 +180,7 @@ fn nodes_move_from_flannel_and_back_without_losing_a_probe() {
     cluster.ok(&["tartan", "migrate", "n2", "--yes"]);
     cluster.ok(&["delete", "daemonset", "kube-flannel-ds", "--namespace=kube-system"]);
     assert_nothing_is_left(&cluster);
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
 
     turn_on_policy(&cluster);
     let network = cluster.network();
@@ -188,7 +188,7 @@ fn nodes_move_from_flannel_and_back_without_losing_a_probe() {
         cluster.reboot(&node).unwrap();
         wait_until_all_answer(&cluster);
     }
-    cluster.wait_until_well();
+    cluster.wait_until_healthy_cluster();
     assert_nothing_is_left(&cluster);
     assert_eq!(cluster.network(), network);
 }

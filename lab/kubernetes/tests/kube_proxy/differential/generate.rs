@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tartan_kubernetes::RunningPod;
-use tartan_scenarios::Chance;
+use tartan_scenarios::SeededRng;
 
 pub(super) const NAMESPACE: &str = "differential";
 const SERVICES_PER_SEED: u16 = 8;
@@ -54,7 +54,7 @@ pub(super) fn cases(seed: u16, pods: &[RunningPod]) -> Vec<Case> {
     for index in 0..SERVICES_PER_SEED {
         let number = seed * SERVICES_PER_SEED + index;
         let generate = |is_sticky: bool| {
-            let mut generator = Generator { chance: Chance::new(number.into()), pods };
+            let mut generator = Generator { chance: SeededRng::new(number.into()), pods };
             generator.case(
                 format!("s{seed}-{index}{}", if is_sticky { "-sticky" } else { "" }),
                 number,
@@ -68,7 +68,7 @@ pub(super) fn cases(seed: u16, pods: &[RunningPod]) -> Vec<Case> {
 }
 
 struct Generator<'a> {
-    chance: Chance,
+    chance: SeededRng,
     pods: &'a [RunningPod],
 }
 

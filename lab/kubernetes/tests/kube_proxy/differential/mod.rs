@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use tartan_kubernetes::{Families, Options, ProxyMode, RunningPod, feed, run};
 use tartan_scenarios::{inside, wait_until};
 
-use crate::common::{PATIENCE, Restore, Shared, ask};
-use crate::switch::{Traffic, go_back, outside, take_over};
+use crate::common::{Restore, Shared, WAIT_TIMEOUT, ask};
+use crate::switch::{Traffic, outside, switch_to_kube_proxy, take_over};
 use generate::{Case, NAMESPACE};
 use observe::{Place, Question, observe};
 
@@ -109,7 +109,7 @@ fn compare(cluster: &Shared, seeds: u16) {
     }
     let found = observe(&questions);
     let report = differences::Report::new(cluster.options().proxy, &questions, &expected, found);
-    traffic.assert_unbroken(|| go_back(cluster));
+    traffic.assert_unbroken(|| switch_to_kube_proxy(cluster));
     report.assert_only_deliberate();
 }
 
@@ -161,7 +161,9 @@ fn create(cluster: &Shared, cases: &[Case], pod: &RunningPod) -> BTreeMap<String
     );
     for address in crate::switch::cluster_ips(cluster, NAMESPACE, "last") {
         for node in cluster.all_nodes() {
-            wait_until("kube-proxy has all Services", PATIENCE, || ask(&node.netns(), address, 80).is_some());
+            wait_until("kube-proxy has all Services", WAIT_TIMEOUT, || {
+                ask(&node.netns(), address, 80).is_some()
+            });
         }
     }
     stored

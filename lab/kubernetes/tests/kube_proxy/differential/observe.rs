@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tartan_model::Protocol;
 use tartan_scenarios::calls::{Answer, call, get};
-use tartan_scenarios::{Chance, inside};
+use tartan_scenarios::{SeededRng, inside};
 
 use super::generate::Case;
 
@@ -80,7 +80,7 @@ pub(super) fn questions<'a>(
     let (loopback, unused) = (["127.0.0.1", "::1"], ["10.96.0.7", "fd00:10:96::7"]);
     let [loopback, unused] = [loopback, unused].map(|texts| texts.map(|it| it.parse().unwrap()).to_vec());
     let external = addresses(list(&spec["externalIPs"]));
-    let (mut chance, mut all) = (Chance::new(case.number.into()), Vec::new());
+    let (mut chance, mut all) = (SeededRng::new(case.number.into()), Vec::new());
     let mut below = |count: usize| chance.below(count as u64) as usize;
     for _ in 0..QUESTIONS_PER_SERVICE * 20 {
         let ports = list(&spec["ports"]);

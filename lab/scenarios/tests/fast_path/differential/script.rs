@@ -1,7 +1,7 @@
 //! Generates a test script of traffic and cluster changes from a seed.
 
 use tartan_model::Family;
-use tartan_scenarios::Chance;
+use tartan_scenarios::SeededRng;
 
 use super::stray::Stray;
 use crate::testbed::{BRIDGED_CANAL, CALICO, CANAL};
@@ -116,7 +116,7 @@ impl Script {
     pub(super) fn generate(seed: u64) -> Script {
         let options = [CANAL, BRIDGED_CANAL, CANAL, CALICO][(seed % 4) as usize];
         let script = Script { options, has_own_service: seed % 3 == 1, slots: Vec::new(), steps: Vec::new() };
-        let mut generator = Generator { chance: Chance::new(seed), script, path: "vxlan" };
+        let mut generator = Generator { chance: SeededRng::new(seed), script, path: "vxlan" };
         (0..SLOTS).for_each(|number| generator.add_slot(number % 3 != 2));
         (0..EPISODES).for_each(|_| generator.add_episode());
         generator.script
@@ -124,7 +124,7 @@ impl Script {
 }
 
 struct Generator {
-    chance: Chance,
+    chance: SeededRng,
     script: Script,
     path: &'static str,
 }

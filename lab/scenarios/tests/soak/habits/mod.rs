@@ -16,7 +16,7 @@ const SERVER: &str = "--stop-timeout 0 bb sh -c 'echo page >/index.html; exec ht
 
 type Check = (&'static str, fn(&Host, &Host));
 
-const OF_BOTH: [Check; 7] = [
+const COMMON_CHECKS: [Check; 7] = [
     ("replicas", names::one_name_has_all_replicas),
     ("several networks", names::names_resolve_in_several_networks),
     ("port 53", ports::port_53_is_free),
@@ -25,7 +25,7 @@ const OF_BOTH: [Check; 7] = [
     ("multicast", networks::multicast_enters_the_segment),
     ("agent down", names::outside_names_resolve_without_the_agent),
 ];
-const OF_DOCKER: [Check; 4] = [
+const DOCKER_CHECKS: [Check; 4] = [
     ("ports in use", ports::a_port_in_use_is_refused),
     ("gateways", ports::ports_follow_the_gateway),
     ("prune", networks::the_network_returns_after_a_prune),
@@ -61,9 +61,9 @@ fn check(release: Release, engine: Engine) {
     let start = Instant::now();
     let site: Site = Site::set_up_mesh(release, engine).unwrap();
     let [n1, n2] = &site.hosts;
-    let of_docker = OF_DOCKER.into_iter().filter(|_| engine == Engine::Docker);
+    let of_docker = DOCKER_CHECKS.into_iter().filter(|_| engine == Engine::Docker);
     let last: Check = ("dead host", names::a_dead_host_has_no_names);
-    let checks: Vec<Check> = OF_BOTH.into_iter().chain(of_docker).chain([last]).collect();
+    let checks: Vec<Check> = COMMON_CHECKS.into_iter().chain(of_docker).chain([last]).collect();
     for (name, check) in &checks {
         println!("{:>5.0} s: {name}", start.elapsed().as_secs_f64());
         check(n1, n2);

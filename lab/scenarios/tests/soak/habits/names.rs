@@ -28,7 +28,10 @@ pub(super) fn one_name_has_all_replicas(n1: &Host, n2: &Host) {
     n1.wait_for("busybox wget -qO- http://api2.tartan");
     assert!(succeeds_in(n1, &["tartan --dns 192.0.2.2"], "wget -qO- http://api2.tartan"));
     let denied = n2.ask("endpoints");
-    assert!(!denied.to_string().contains("arp"), "starting a container must not count as ARP spoofing: {denied}");
+    assert!(
+        !denied.to_string().contains("arp"),
+        "starting a container must not count as ARP spoofing: {denied}"
+    );
 }
 
 pub(super) fn names_resolve_in_several_networks(n1: &Host, n2: &Host) {

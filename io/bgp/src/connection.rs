@@ -128,7 +128,7 @@ mod tests {
         for hours in 1..4 {
             connection.send(b"x", hours * HOUR).unwrap();
         }
-        // Send more than the kernel buffers for both sockets. The kernel may still accept a part of it later.
+        // Send more data than both sockets can buffer. The kernel may still accept some of the remaining data later.
         connection.send(&vec![0; MAX_UNSENT / 2], 4 * HOUR).unwrap();
         assert!((5..1000).any(|hours| connection.send(b"x", hours * HOUR).is_err()));
         connection.is_closing = true;

@@ -1,4 +1,4 @@
-//! The kernel's side of rules by DNS name: pods' DNS answers, and the addresses that they allow.
+//! Supports policy rules with DNS names: receives the DNS answers for pods from the kernel, and allows the addresses in them.
 
 mod packets;
 

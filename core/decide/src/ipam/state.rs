@@ -71,7 +71,7 @@ pub struct Allocations {
     lends_addresses: bool,
     /// Own addresses that are lent to other nodes, each with its block. They count as used.
     lent: BTreeMap<Loan, Cidr>,
-    /// Addresses that other nodes have lent to pods that are still waiting here.
+    /// Addresses that other nodes have lent to this node, for local pods whose CNI ADD has not finished yet.
     borrowed: BTreeSet<Loan>,
     /// How many times in a row another node claimed a block first.
     lost_claims: BTreeMap<NetworkName, u32>,

@@ -119,7 +119,7 @@ impl Fault {
     pub fn check(&self, state: &State) -> Result<()> {
         let ends = self.pair().into_iter().flat_map(|pair| [&pair.from, &pair.to]);
         ends.filter_map(End::node).try_for_each(|end| state.interfaces(end).map(drop))?;
-        // Only nodes have agents.
+        // A fault that stops an agent must name a node, because routers have no agent.
         self.ended().map(|node| state.node(node)).transpose()?;
         let wrong = match self {
             _ if self.pair().is_some_and(|pair| pair.from == pair.to) => {

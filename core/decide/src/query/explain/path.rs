@@ -132,8 +132,8 @@ fn path_problem(
     Some(format!("node {}: {error}", world.peers.name_of(node)))
 }
 
-/// Returns a message if an address is in a pool but no pod has it. Nodes of older releases publish their pods only in a
-/// network with policy or in a segment.
+/// Returns a message if an address is in a pool but no pod has it. Returns `None` if the list of pods may be incomplete:
+/// nodes of older releases write their pods to the store only in networks with policy and in layer 2 networks.
 fn unused_address(world: &World, address: IpAddr) -> Option<String> {
     let network = world.networks.containing(address)?;
     let local = world.local.id();

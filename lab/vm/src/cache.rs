@@ -33,7 +33,7 @@ pub enum Release {
     /// Debian 13, with Linux 6.12.
     #[value(name = "13")]
     Trixie,
-    /// Debian unstable, for its Docker 28. It has no kernel, so only a [`crate::Machine`] runs it.
+    /// Debian unstable, for its Docker 28. It has no kernel, so it runs only in Linux namespaces.
     #[value(name = "sid")]
     Sid,
 }

@@ -51,10 +51,10 @@ const ROWS: &[Row] = &[
         .of("policy", "predictions::")
         .with("TARTAN_FORECASTS", "200"),
     row("promises", "100 seeded mixes of features and faults: security holds, and reports are true")
-        .of("promises", "promises_hold")
+        .of("promises", "guarantees_hold")
         .with("TARTAN_PROMISE_SEEDS", "100"),
     row("promises-off", "the promises across features with `fastPath: off`")
-        .of("promises", "promises_hold")
+        .of("promises", "guarantees_hold")
         .with(NO_FAST_PATH.0, NO_FAST_PATH.1),
     row("guards-off", "the tests of the guards with `fastPath: off`")
         .of("guards", "")
@@ -91,24 +91,24 @@ const ROWS: &[Row] = &[
     .of("sleeve", "withdrawn_password")
     .needs(kernels::run),
     row("hails", "100 bursts of 12 random faults on a node, routed and bridged: everything is repaired")
-        .of("drills", "a_hail_of_damages")
+        .of("drills", "bursts_of_random_damage")
         .with("TARTAN_HAILS", "100"),
     row("encrypted", "100 agents killed while encryption is required: no packet between nodes is readable")
         .of("sleeve", "nothing_is_readable")
         .with("TARTAN_ENCRYPTED_KILLS", "100")
         .timed(),
     row("sleeve", "pods of each family, bridged and routed, with the sleeve as the only path: guards and policy hold")
-        .of("sleeve", "with_the_sleeve_alone")
+        .of("sleeve", "sleeve_as_only_path")
         .with("TARTAN_SLEEVE_NETWORKS", "6")
         .timed(),
     row("mesh", "1,000 agents of a mesh killed: no address given twice, no packet lost by VXLAN")
-        .of("mesh", "no_address_is_allocated_twice")
+        .of("mesh", "no_address_is_assigned_twice")
         .with("TARTAN_MESH_KILLS", "1000"),
     row("partitions", "10,000 partitions of simulated meshes: no address given twice")
         .of("sim-integration", "mesh::no_address_is_allocated_twice")
         .with("TARTAN_MESH_RUNS", "1000"),
     row("members", "1,000 simulated nodes in a mesh: the cost per node is no higher than with 10, new nodes are known in 5 s")
-        .of("sim-integration", "mesh::many_nodes")
+        .of("sim-integration", "mesh::a_large_mesh_has_low_traffic")
         .with("TARTAN_MESH_NODES", "1000"),
     row("gossip", "simulated meshes of 10 to 1,000 nodes: idle traffic grows at most logarithmically")
         .of("sim-integration", "costs::"),
@@ -137,7 +137,7 @@ const ROWS: &[Row] = &[
         .with("TARTAN_OUTAGE", "60")
         .needs(image),
     row("told", "all NetworkPolicy scenarios, applied with kubectl on real kubelets")
-        .of("policy", "in_kubernetes")
+        .of("policy", "stories::policy_scenarios_pass_on_kubernetes")
         .with("TARTAN_ALL_STORIES", "1")
         .needs(image),
     row("older", "Kubernetes 1.20 returns bad responses, gets CRDs late, and requires new tokens: policies hold")
@@ -145,14 +145,14 @@ const ROWS: &[Row] = &[
         .needs(image)
         .timed(),
     row("newest", "the current API server returns bad responses: policies hold, and are exact 5 s afterwards")
-        .of("api", "right_ones_are_followed")
+        .of("api", "in_force_and_agents_recover")
         .needs(image)
         .timed(),
     row("kinds", "agents that have run for a minute follow a newly defined kind within seconds")
         .of("api", "defined_late")
         .needs(image),
     row("writes", "other nodes know a new pod within a second, and many pods take few writes to the API")
-        .of("api", "a_new_pod_is_known")
+        .of("api", "new_pod_is_published")
         .needs(image),
     row("containerd", "containerd 2 adds and removes pods without a kubelet")
         .of("runtime", "the_newest_runtime")
@@ -161,7 +161,7 @@ const ROWS: &[Row] = &[
         .of("cluster", "restarts::")
         .needs(image),
     row("replicas", "30 pods of a Deployment start at once on real kubelets, and all reach each other")
-        .of("cluster", "apps::pods_reach")
+        .of("cluster", "apps::pods_are_reachable")
         .with("TARTAN_REPLICAS", "30")
         .needs(image),
     row(
@@ -281,7 +281,7 @@ const ROWS: &[Row] = &[
         .timed()
         .optimized(),
     row("health_times", "one dead peer among many is reported in 6 s")
-        .of("health", "told_in_time")
+        .of("health", "reported_in_time")
         .timed()
         .optimized(),
     row("policy_times", "agents receive objects and each other's pods in 1 s")
@@ -289,7 +289,7 @@ const ROWS: &[Row] = &[
         .timed()
         .optimized(),
     row("denied_times", "connections that policies deny are shown to the user in 4 s")
-        .of("policy_denied", "see_whom")
+        .of("policy_denied", "denials_of_")
         .timed()
         .optimized(),
 ];

@@ -414,7 +414,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job cannot be changed, so other settings need another name.
-  name: tartan-installer-bcc4855d
+  name: tartan-installer-87f6b7be
   namespace: tartan-system
   annotations:
     argocd.argoproj.io/hook: Sync

@@ -11,9 +11,11 @@ use crate::{chart, debian, dist, envoy, image, kernels, kubernetes, machine, run
 const OUTPUT: &str = "bench/RESULTS.md";
 /// Path of the traffic chart.
 const CHART: &str = "bench/traffic.svg";
-/// The test programs, in the order of their tables. They only drive the release programs, so they need no optimization.
+/// The test programs, in the order of their tables.
 const TESTS: [&str; 8] =
     ["traffic", "flows", "many_services", "bench", "starts", "policies", "scale", "drills"];
+/// Optimizes the code that generates and times the traffic. Its dependencies are reused from `cargo xtask test`.
+const OPTIMIZED: &str = "--config=profile.dev.package.tartan-scenarios.opt-level=2";
 /// Tests to skip: those that compare two builds (see bench/BUILD.md), and those that belong to `cargo xtask soak`.
 const SKIPPED: [&str; 5] =
     ["--skip=baseline", "--skip=builds::", "--skip=release::", "--skip=records::", "--skip=screenshots::"];
@@ -47,7 +49,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let programs = stage_programs(root)?;
     let (mut tables, mut failed) = (Tables::default(), Vec::new());
     for test in TESTS {
-        let mut command = run::cargo(root, &["test", "--workspace", "--no-fail-fast", "--test", test]);
+        let mut command = run::cargo(root, &["test", "--workspace", OPTIMIZED, "--no-fail-fast", "--test", test]);
         command.args(["--", "--ignored", "--nocapture", "--test-threads=1"]).args(SKIPPED);
         let mut is_skipped = false;
         let outcome = run::streamed(command.env("TARTAN_PROGRAMS", &programs), |line| {

@@ -66,6 +66,6 @@ pub use report::{
 pub use resolve::stranded_pods;
 pub use services::{
     LinkAddress, complete_services, health_checks, link_addresses, report_services, service_addresses,
-    waiting_services,
+    unannounced_addresses, waiting_services,
 };
 pub use survey::{has_staged_policies, with_staged};

@@ -36,7 +36,7 @@ pub enum Conflict {
     #[error("{0} belongs to Service {1}; choose another address or port")]
     Taken(Frontend, ObjectName),
     #[error(
-        "another program or container of this node uses port {1}/{0}, or did so within 5 minutes, so only other nodes serve this node port"
+        "another program or container of this node uses port {1}/{0}, or did so within 5 minutes, so only other nodes serve this node port; `docker ps` or `ss -lntup` shows which"
     )]
     PortInUse(Protocol, u16),
     #[error(

@@ -109,8 +109,11 @@ pub(crate) fn build(
     let pods: Vec<NewPod> = pods.zip(nodes.iter().cycle()).map(new).collect::<Result<_>>()?;
     let names = pods.iter().map(|pod| pod.name.clone()).collect();
     parallel::each(pods, WORKLOADS.len(), |new| pod::add(lab, &new, programs).map(drop))?;
+    wire::add_outside_address(lab, dns::OTHER_HOST)?;
+    let servers = addresses_of(&state::load(lab)?.pods, DNS);
+    let server = servers.first().context("the demo's DNS server has no address")?;
+    std::fs::write(lab.resolv_conf(), format!("nameserver {server}\n"))?;
     if let Object::ClusterNetwork(network) = &mut network {
-        let servers = addresses_of(&state::load(lab)?.pods, DNS);
         network.spec.trusted_resolvers.get_or_insert_default().extend(servers);
     }
     agent::ask::<Vec<Applied>>(lab, first, &Request::Apply { objects: vec![network] }, APPLY_TIMEOUT)?;

@@ -5,10 +5,10 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use tartan_kernel::netns;
@@ -37,7 +37,7 @@ pub struct NotStarted {
 /// Fails if the pod does not exist, or its namespace cannot be entered.
 pub fn in_pod(lab: &LabName, pod: &PodName, command: &[OsString]) -> Result<NotStarted> {
     let missing = format!("lab {lab}: there is no pod {pod}; `tartan lab status --lab {lab}` lists the pods");
-    exec_in(&lab.pod_netns(pod), missing, command)
+    exec_in(&lab.pod_netns(pod), missing, Some(lab.resolv_conf()).filter(|file| file.exists()), command)
 }
 
 /// Replaces this process with `command`, run in a node's namespace. `node` can also be `wire` (the lab's router) or `outside`
@@ -50,10 +50,15 @@ pub fn on_node(lab: &LabName, node: &str, command: &[OsString]) -> Result<NotSta
         "lab {lab}: there is no node {node}; `tartan lab status --lab {lab}` lists the nodes, \
          and every lab has {OUTSIDE} and {WIRE}"
     );
-    exec_in(&lab.netns(node), missing, command)
+    exec_in(&lab.netns(node), missing, None, command)
 }
 
-fn exec_in(netns_name: &str, missing: String, command: &[OsString]) -> Result<NotStarted> {
+fn exec_in(
+    netns_name: &str,
+    missing: String,
+    resolv_conf: Option<PathBuf>,
+    command: &[OsString],
+) -> Result<NotStarted> {
     require_root()?;
     if !Path::new(netns::DIRECTORY).join(netns_name).exists() {
         bail!(Usage(missing));
@@ -64,6 +69,10 @@ fn exec_in(netns_name: &str, missing: String, command: &[OsString]) -> Result<No
     netns::enter(wire::open(netns_name)?.as_fd())?;
     // Ignore failure: /sys then shows the links of another namespace, but the command still runs.
     remount_sysfs().ok();
+    if let Some(file) = resolv_conf {
+        let bind = |()| mount(Some(&file), "/etc/resolv.conf", None::<&str>, MsFlags::MS_BIND, None::<&str>);
+        make_mounts_private().and_then(bind).context("cannot give the pod its own /etc/resolv.conf")?;
+    }
     let error = Command::new(program).args(arguments).exec();
     let exit_code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
     Ok(NotStarted { exit_code, message: format!("cannot run {}: {error}", program.to_string_lossy()) })
@@ -71,8 +80,13 @@ fn exec_in(netns_name: &str, missing: String, command: &[OsString]) -> Result<No
 
 /// Mounts a private /sys that shows the links of the process's network namespace, as `ip netns exec` does (ip-netns(8)).
 fn remount_sysfs() -> nix::Result<()> {
-    unshare(CloneFlags::CLONE_NEWNS)?;
-    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)?;
+    make_mounts_private()?;
     umount2("/sys", MntFlags::MNT_DETACH)?;
     mount(Some("sysfs"), "/sys", Some("sysfs"), MsFlags::empty(), None::<&str>)
+}
+
+/// Enters a new mount namespace, whose changes do not reach the machine.
+fn make_mounts_private() -> nix::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)
 }

@@ -88,6 +88,11 @@ impl LabName {
         Path::new(DIRECTORY).join(&self.0)
     }
 
+    /// Returns the path of the `resolv.conf` for commands in pods. Only the demo has this file.
+    pub(crate) fn resolv_conf(&self) -> PathBuf {
+        self.directory().join("resolv.conf")
+    }
+
     /// Returns the paths of a node's files.
     pub fn files(&self, node: &LabNode) -> NodeFiles {
         NodeFiles(self.directory().join(&node.0))

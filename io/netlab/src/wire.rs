@@ -325,6 +325,18 @@ fn add_bridge(wire: BorrowedFd<'_>, number: u8, routers: &[InterfaceAddress]) ->
     Ok(())
 }
 
+/// Gives the outside host another address in each IP family: the one with this host number.
+pub(crate) fn add_outside_address(lab: &LabName, host: u8) -> Result<()> {
+    let mut on_outside = Rtnl::open_in(open(&lab.netns(OUTSIDE))?.as_fd())?;
+    for network in OUTSIDE_NETWORKS {
+        let network: Cidr = network.parse()?;
+        if network.family() == Family::Ipv4 || has_ipv6() {
+            on_outside.add_address(&link(INTERFACE)?, interface_address(network, host.into())?)?;
+        }
+    }
+    Ok(())
+}
+
 fn add_outside(wire: BorrowedFd<'_>, outside: BorrowedFd<'_>) -> Result<()> {
     let (near, far) = (link(OUTSIDE)?, link(INTERFACE)?);
     let mut on_wire = Rtnl::open_in(wire)?;

@@ -156,8 +156,14 @@ fn up(name: &LabName, bare: bool, options: Options, flags: &[String]) -> Result<
     println!("\n{}", cluster.kubectl(&["get", "nodes", "--output=wide"])?);
     println!("Try next:");
     println!("  {kubectl} get pods --all-namespaces --output=wide");
-    println!("  {kubectl} create deployment web --image={PLAIN} --replicas=4   # no other image is there");
-    println!("  {kubectl} exec deployment/web -- ip address");
+    if bare {
+        println!("  import Tartan's image, and install it: docs/guides/kubernetes-lab.md#import-an-image");
+    } else {
+        println!(
+            "  {kubectl} create deployment web --image={PLAIN} --replicas=4   # no other image is there"
+        );
+        println!("  {kubectl} exec deployment/web -- ip address");
+    }
     println!("  ls {}/*/*.log", folder.display());
     Ok(())
 }

@@ -34,7 +34,7 @@ Examples:
   # an HTTP request
   tartan explain web shop/web:8443 --http 'GET /api'
 
-The output also lists known faults on the client's and the server's node. On the client's node, it shows the path. Policies apply to a Service's backend pods, not to its address. Name one of those pods or, in Kubernetes, the Service's address and port.")]
+The output also lists known faults on the client's and the server's node. On the client's node, it shows the path. Policies apply to a Service's backend pods, not to its address. Give one of those pods, or the Service's name or address with its port.")]
 pub(crate) struct ExplainArgs {
     /// The client: [NAMESPACE/]POD, a workload, an address, or node:NAME
     #[arg(value_name = "SRC")]

@@ -7,7 +7,7 @@ use anyhow::Result;
 use tartan_api::rpc::{Leave, Request};
 use tartan_api::verb::{Applied, ClusterEndpointRow, LeaveResult, NodeRow};
 use tartan_model::Name;
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
 use crate::client::agent::{Agent, is_not_found};
 use crate::client::fleet::agent;
@@ -19,6 +19,8 @@ use crate::input::manifest::ReadOptions;
 use crate::input::prompt::{Prompt, pods};
 use crate::output::say;
 use crate::output::table;
+
+const CALICO_POLICY: ObjectKind = ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy);
 
 /// Deletes one object.
 pub(crate) fn one(
@@ -60,9 +62,23 @@ pub(crate) fn of_kind(
     let agent = agent(shared)?;
     let mut objects: Vec<Object> = agent.ask(&Request::Get { kind, name: None })?;
     let (total, namespace) = (objects.len(), namespace.filter(|_| kind.is_namespaced()));
-    objects.retain(|object| namespace.is_none_or(|it| object.name().starts_with(&format!("{it}/"))));
+    let is_selected =
+        |object: &Object| namespace.is_none_or(|it| object.name().starts_with(&format!("{it}/")));
+    objects.retain(is_selected);
     if objects.len() < total {
         say(format_args!("note: other namespaces have {} more; -A deletes those too", total - objects.len()));
+    }
+    if kind == ObjectKind::NetworkPolicy {
+        // An agent that is too old for this kind has no such objects.
+        let others: Vec<Object> =
+            agent.ask(&Request::Get { kind: CALICO_POLICY, name: None }).unwrap_or_default();
+        let count = others.iter().filter(|object| is_selected(object)).count();
+        if count > 0 {
+            say(format_args!(
+                "warning: Calico NetworkPolicies ({count}) still restrict the pods that they select; list them with: tartan get \
+                 networkpolicy.projectcalico.org -A"
+            ));
+        }
     }
     each(shared, &agent, &objects, prompt)
 }

@@ -49,6 +49,8 @@ pub(crate) fn staged(shared: &Shared) -> Result<ExitCode> {
         return breakage.require_answers().map(|()| ExitCode::SUCCESS);
     } else if !breakage.rows.is_empty() {
         print_text(&(table::breakage(&breakage) + "\nestablished connections:\n"))?;
+    } else {
+        say(format_args!("note: {}", table::breakage(&breakage).trim_end()));
     }
     sections(shared, Request::Staged, table::ending)
 }

@@ -30,7 +30,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Lab {
-    /// The lab's name [default: lab]
+    /// The lab's name; --lab does the same [default: lab]
     #[arg(long, global = true, value_name = "LAB")]
     name: Option<LabName>,
     #[command(subcommand)]

@@ -415,6 +415,11 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: SetupRe
         if let Some(network) = &network {
             configure_engines(machine, network, &socket, &status.name_servers, &mut done)?;
         }
+        // The agent reported Docker's DNS setting before this command wrote it.
+        if done.written.iter().any(|path| path.ends_with("daemon.json")) {
+            let outdated = status.conditions.iter().find(|condition| condition.code == "DockerDnsNotSet");
+            done.warnings.retain(|warning| outdated.is_none_or(|it| *warning != it.message));
+        }
     }
     if done.next.is_empty() {
         done.next.push("podman run --network tartan --rm busybox ip address".into());

@@ -292,8 +292,7 @@ impl SocketApi {
     /// given, because users need `explain` most during outages.
     fn explain_known(&self, asked: Explain) -> Result<Explanation, Failure> {
         let copy = asked.clone();
-        let own =
-            self.answer(Needs::NOTHING, move |view| Ok(query::service_targets(view.state.world(), &copy)))?;
+        let own = self.answer(Needs::NOTHING, move |view| Ok(view.service_targets(&copy)))?;
         let (service, hint) = match asked.destination {
             _ if own.is_some() => (own, None),
             Party::Address(address) => match self.service_at(address, &asked) {

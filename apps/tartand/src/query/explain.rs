@@ -46,6 +46,11 @@ impl View<'_> {
         explained.map_err(invalid)?.ok_or_else(unserved)
     }
 
+    /// Returns the destinations of a connection, if it is for a Service that Tartan implements.
+    pub(crate) fn service_targets(&self, asked: &Explain) -> Option<ServiceTargets> {
+        query::service_targets(self.state.world(), asked, |address| self.services.holders(address))
+    }
+
     /// Returns the network namespace of the pod with this address, or `None` if the address is this node's own.
     pub(crate) fn namespace_of(&self, client: IpAddr) -> Result<Option<NetnsLocation>, Failure> {
         let world = self.state.world();

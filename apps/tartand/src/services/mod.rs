@@ -174,7 +174,7 @@ fn node_names(world: &World) -> BTreeMap<IpAddr, String> {
 }
 
 impl Monitored for Services {
-    fn conditions(&self, _: &Context<'_>, out: &mut Conditions) {
+    fn conditions(&self, context: &Context<'_>, out: &mut Conditions) {
         if self.kube_proxy_runs {
             out.add(Code::KubeProxyRunning, "kube-proxy still runs on this node, although Tartan handles Services; remove it (docs/guides/services.md#take-over-from-kube-proxy)");
         } else if self.has_kube_proxy_rules {
@@ -186,6 +186,8 @@ impl Monitored for Services {
             busy_ports.chain(self.sysctls.failures()).chain(self.stale_flows.failure()),
         );
         self.announcer.conditions(out);
+        let unannounced = query::unannounced_addresses(context.world);
+        out.add_each(Code::LoadBalancerNotAnswered, unannounced.into_iter().map(|(_, message)| message));
     }
 
     fn metrics(&self, context: &Context<'_>, out: &mut Samples) {

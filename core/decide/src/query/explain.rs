@@ -48,7 +48,7 @@ pub fn explain(
 pub fn explain_service(
     world: &World,
     query: &Explain,
-    ServiceTargets { service: name, endpoints: backends, masqueraded_by, .. }: &ServiceTargets,
+    ServiceTargets { service: name, endpoints: backends, masqueraded_by, doubt, .. }: &ServiceTargets,
     routing: &impl RoutingState,
 ) -> Result<Option<Explanation>, ExplainError> {
     let to_backend = |backend: &SocketAddr| {
@@ -67,6 +67,7 @@ pub fn explain_service(
         backends += &format!(", {denied} of which are denied");
     }
     trace.findings.insert(0, Finding::Service { name: name.clone(), backends, port: trace.query.port });
+    trace.findings.splice(0..0, doubt.clone().map(Finding::Hint));
     Ok(Some(Explanation {
         allowed_backends: Some((count - denied) as u64),
         ..text::explanation(world, &trace)
@@ -127,9 +128,11 @@ fn masqueraded(
     // Masquerading follows the policies of the node that does it.
     let is_later =
         |node: &&NodeName| server.and_then(|server| addresses::node_name(world, server)) != Some(*node);
-    let by_tartan = by
-        .filter(is_later)
-        .map(|node| (node, format!("the pod sees the address of node {node}, not the client's")));
+    let hint = |node: &NodeName| format!("the pod sees the address of node {node}, not the client's");
+    if client.is_none() && !direct.is_denied() {
+        direct.findings.extend(by.filter(|node| !is_later(node)).map(hint).map(Finding::Hint));
+    }
+    let by_tartan = by.filter(is_later).map(|node| (node, hint(node)));
     let by = by_tartan.filter(|_| !direct.is_denied() || direct.is_denied_on_ingress());
     if let Some((node, hint)) = by
         .clone()
@@ -145,8 +148,12 @@ fn masqueraded(
     Ok(direct)
 }
 
-/// Returns the first denied trace, or else the first one, with the numbers of denied traces and of all.
+/// Returns the first denied trace, or else the first one between two different ends, with the numbers of denied traces and of all.
 fn first_denied(traces: Vec<Trace>) -> Option<(Trace, usize, usize)> {
     let (denied, count) = (traces.iter().filter(|trace| trace.is_denied()).count(), traces.len());
-    Some((traces.into_iter().min_by_key(|trace| !trace.is_denied())?, denied, count))
+    Some((
+        traces.into_iter().min_by_key(|trace| (!trace.is_denied(), trace.from == trace.flow.server))?,
+        denied,
+        count,
+    ))
 }

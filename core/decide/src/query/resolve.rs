@@ -18,7 +18,7 @@ const MAX_PAIRS: usize = 100;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ExplainError {
     #[error(
-        "there is no pod {0}; `tartan endpoints --all` lists them. For a pod with `hostNetwork`, write node:NAME"
+        "there is no pod {0}; `tartan endpoints --all` lists them. For a pod with `hostNetwork`, write node:NAME, and for a host outside the cluster, its address"
     )]
     NoPod(PodName),
     /// The pod is unknown, but it may be on a node whose release does not publish it.

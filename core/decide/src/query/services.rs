@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tartan_api::container::NAMESPACE;
 use tartan_api::services::{ServiceEndpointRow, ServicePortRow, ServiceRow};
-use tartan_model::{Family, Feature, IfName, InterfaceAddress, Node, ObjectName};
+use tartan_model::{Cidr, Family, Feature, IfName, InterfaceAddress, Node, ObjectName};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::service as stored;
 use tartan_services::election::Ballot;
@@ -94,6 +94,35 @@ pub fn health_checks(world: &World, name: &ObjectName) -> Vec<((u16, Option<Fami
         .map(Family::of)
         .map(|family| ((port, (service.spec.addresses.len() > 1).then_some(family)), count(family)))
         .collect()
+}
+
+/// Returns a message for each LoadBalancer address from Tartan's pools that no node can announce by ARP, NDP or BGP.
+pub fn unannounced_addresses(world: &World) -> Vec<(IpAddr, String)> {
+    let proxy = world.services.proxy();
+    let pools = &proxy.site().pools;
+    if world.services.table().is_none() || pools.is_empty() {
+        return Vec::new();
+    }
+    let nodes = Vec::from_iter(world.peers.with_local(&world.local));
+    if nodes.iter().any(|node| bgp::has_router(world, node)) {
+        return Vec::new();
+    }
+    let subnets: BTreeSet<Cidr> =
+        nodes.iter().flat_map(|node| &node.addresses).map(|it| it.network()).collect();
+    let is_unannounced = |address: &IpAddr| {
+        pools.iter().any(|it| it.contains(*address)) && !subnets.iter().any(|it| it.contains(*address))
+    };
+    let of_service = |service: &Service| {
+        let message = |address| {
+            format!(
+                "no node announces {address} of Service {}, because it is outside the nodes' subnets and there is no BGP \
+                 router; add a BGPPeer, or use an IPPool in the nodes' subnet",
+                service.name
+            )
+        };
+        Vec::from_iter(service.load_balancer_addresses().filter(is_unannounced).map(|it| (it, message(it))))
+    };
+    proxy.catalog().services().filter(|it| !it.has_other_proxy).flat_map(of_service).collect()
 }
 
 /// Lists all Services. `holders` returns who answers for an address, or `None` if this node takes no part in its election.

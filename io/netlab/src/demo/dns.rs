@@ -1,4 +1,4 @@
-//! The demo's DNS client, and a DNS server that resolves a single name.
+//! The demo's DNS client, and a DNS server that resolves two names.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
@@ -10,6 +10,10 @@ use super::CLIENT_TIMEOUT;
 
 pub(super) const PORT: u16 = 53;
 pub(super) const API_NAME: &str = "api.bank.example";
+/// The host number of a second outside server, which no pod of the demo calls.
+pub(super) const OTHER_HOST: u8 = 3;
+/// The known names, each with the host number of its address on the lab's outside host.
+const NAMES: [(&str, u8); 2] = [(API_NAME, 2), ("other.example", OTHER_HOST)];
 const TTL_SECONDS: u32 = 30;
 
 pub(super) fn serve(socket: &UdpSocket) {
@@ -21,15 +25,17 @@ pub(super) fn serve(socket: &UdpSocket) {
     }
 }
 
-/// Answers a query for [`API_NAME`] with an address of the lab's outside host. Other queries get an empty answer.
+/// Answers a query for one of the [`NAMES`] with an address of the lab's outside host. Other queries get an empty answer.
 fn answer(query: &[u8]) -> Option<Vec<u8>> {
     let mut message = Message::from_vec(query).ok()?;
     let question = message.queries.first()?;
-    let address: IpAddr = match question.query_type() {
-        RecordType::A => Ipv4Addr::new(192, 0, 2, 2).into(),
-        _ => Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 2).into(),
-    };
-    if Some(question.name()) == absolute(API_NAME).as_ref() {
+    if let Some((_, host)) =
+        NAMES.into_iter().find(|(name, _)| Some(question.name()) == absolute(name).as_ref())
+    {
+        let address: IpAddr = match question.query_type() {
+            RecordType::A => Ipv4Addr::new(192, 0, 2, host).into(),
+            _ => Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, host.into()).into(),
+        };
         message.answers.push(Record::from_rdata(question.name().clone(), TTL_SECONDS, address.into()));
     }
     message.metadata.message_type = MessageType::Response;

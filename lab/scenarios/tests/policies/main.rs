@@ -31,7 +31,7 @@ fn times(usual: usize) -> usize {
 fn connections_under_policies() {
     figures::section(
         "Cost of policy",
-        "Two pods on one node. Preset `canal`, dual stack. Ratios are relative to one policy; lower is better.",
+        "Two pods on one node. Preset `canal`, dual stack. Masquerading needs conntrack, so all columns include its cost. Ratios are relative to one policy; lower is better.",
     );
     flows::compare();
     println!("BENCH-END");

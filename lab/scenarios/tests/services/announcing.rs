@@ -49,6 +49,13 @@ fn an_address_moves_when_its_nodes_cable_is_pulled() {
                 row(&lab, node, "web")["announced_by"].as_array().unwrap().contains(&holder.into())
             })
         });
+        let client = if target.is_ipv4() { "172.30.255.254" } else { "fd00:30::ffff:ffff:ffff:fffe" };
+        for node in NODES {
+            wait_until("`explain` names the holder as the source", TIMEOUT, || {
+                let run = lab.verb(node, &["explain", client, &target.to_string()]);
+                run.stdout.contains(&format!("sees the address of node {holder},"))
+            });
+        }
         let start = Instant::now();
         set_cable(&lab, holder, false);
         wait_until("the address answers again", TIMEOUT, || answers(&lab, target));
@@ -198,13 +205,26 @@ fn an_overlay_announces_other_addresses_by_bgp() {
     };
     on_router(&["/usr/sbin/bird", "-c", &config, "-s", &control]);
     add_pools(&lab, ["203.0.113.0/24", "2001:db8:113::/120"]);
+    let targets = add_web(&lab, &json!({"type": "LoadBalancer"})).external;
+    assert!(wait_for_condition(&lab, "n3", "LoadBalancerNotAnswered").contains("BGPPeer"));
+    for (target, code, expected) in [
+        (targets[0].to_string(), 0, "no node announces"),
+        (format!("{}:81", targets[0].ip()), 1, "it has no tcp port 81"),
+        ("203.0.113.200:80".into(), 1, "no Service has 203.0.113.200"),
+    ] {
+        let run = lab.verb("n3", &["explain", "192.0.2.2", &target]);
+        assert!(
+            run.code == code && (run.stdout.clone() + &run.stderr).contains(expected),
+            "{target}: {run:?}"
+        );
+    }
     for (name, address) in [("ipv4", "172.30.255.254"), ("ipv6", "fd00:30::ffff:ffff:ffff:fffe")] {
         let spec = json!({"peerIP": address, "asNumber": 65_000});
         let peer = json!({"apiVersion": "projectcalico.org/v3", "kind": "BGPPeer", "metadata": {"name": name}, "spec": spec});
         apply(&lab, &peer.to_string());
     }
-    let targets = add_web(&lab, &json!({"type": "LoadBalancer"})).external;
     targets.iter().for_each(|target| wait_for_pods(&lab, "outside", *target, &["web1", "web2"]));
+    assert_eq!(condition(&lab, "n3", "LoadBalancerNotAnswered"), None);
     assert_eq!(row(&lab, "n3", "web")["announced_by"], json!(NODES));
     assert!(!on_router(&["ip", "route"]).contains("10.244."), "the overlay's blocks are announced");
     relabel(&lab, "web1", "spare");

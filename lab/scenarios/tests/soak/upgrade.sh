@@ -78,10 +78,11 @@ table_handle() { nft --handle list table bridge tartan | grep -o -m1 'handle [0-
 
 upgrade_to() {
   handle=$(table_handle)
+  old_lines=$(wc -l </root/tartand.log)
   dpkg -i /site/new.deb
   eventually agent_has_version "$1"
   eventually tartan status
-  grep 'guards use BPF' /root/tartand.log
+  tail -n "+$((old_lines + 1))" /root/tartand.log | grep 'guards use BPF'
   # Recreating the table would drop bridged packets for a moment.
   [ "$(table_handle)" = "$handle" ]
 }

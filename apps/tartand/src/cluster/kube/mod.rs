@@ -251,6 +251,7 @@ impl ClusterBackend for KubeCluster {
                 .collect(),
             reason: tartan_services::why_unserved(&catalog, &service, &own, family),
             masqueraded_by: None,
+            doubt: None,
         }))
     }
 

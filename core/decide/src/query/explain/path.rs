@@ -37,6 +37,9 @@ pub(super) fn path_between(
         addresses::node_of(world, address).or_else(|| addresses::node_with_address(world, address))
             == Some(world.local.id())
     };
+    if let Some(unused) = unused_load_balancer_address(world, to) {
+        return PathReport { problem: Some(unused), ..PathReport::default() };
+    }
     if !is_here(from) {
         let client = addresses::node_of(world, from).filter(|_| is_here(to));
         let problem = client.and_then(|node| {
@@ -130,6 +133,17 @@ fn path_problem(
 ) -> Option<String> {
     let error = routing.path_error(node, &network.name, Family::of(pod), path)?;
     Some(format!("node {}: {error}", world.peers.name_of(node)))
+}
+
+/// Returns a message if an address is in a pool of LoadBalancer addresses, but neither a Service nor a node has it.
+fn unused_load_balancer_address(world: &World, address: IpAddr) -> Option<String> {
+    world.services.table()?;
+    let proxy = world.services.proxy();
+    let pool = proxy.site().pools.iter().find(|pool| pool.contains(address))?;
+    let mut used =
+        proxy.catalog().services().flat_map(|it| it.load_balancer_addresses().chain(it.external_ips()));
+    let is_unused = addresses::node_at(world, address).is_none() && !used.any(|it| it == address);
+    is_unused.then(|| format!("no Service has {address}, which is in the LoadBalancer pool {pool}"))
 }
 
 /// Returns a message if an address is in a pool but no pod has it. Returns `None` if the list of pods may be incomplete:

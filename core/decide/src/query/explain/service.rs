@@ -8,6 +8,7 @@ use tartan_model::{Family, NodeName, Protocol};
 use tartan_services::{Site, why_unserved};
 
 use crate::query::resolve::address_pairs;
+use crate::query::unannounced_addresses;
 use crate::services::site::ZONE;
 use crate::{World, addresses};
 
@@ -22,10 +23,17 @@ pub struct ServiceTargets {
     pub reason: String,
     /// The node whose address the endpoints see in place of the client's.
     pub masqueraded_by: Option<NodeName>,
+    /// A reason why the client's packets may not reach any node.
+    pub doubt: Option<String>,
 }
 
-/// Returns where this cluster's nodes send a connection, or `None` if it is not for a Service.
-pub fn service_targets(world: &World, query: &Explain) -> Option<ServiceTargets> {
+/// Returns where this cluster's nodes send a connection, or `None` if it is not for a Service. `holders` returns the
+/// hosts that answer ARP or NDP requests for an address.
+pub fn service_targets(
+    world: &World,
+    query: &Explain,
+    holders: impl Fn(IpAddr) -> Option<Vec<String>>,
+) -> Option<ServiceTargets> {
     world.services.table()?;
     let proxy = world.services.proxy();
     let protocol = Protocol::ALL.into_iter().find(|protocol| protocol.number() == query.protocol.0)?;
@@ -40,8 +48,12 @@ pub fn service_targets(world: &World, query: &Explain) -> Option<ServiceTargets>
         return other_port(world, to, query);
     };
     let client = addresses::node_at(world, from);
-    let entry =
-        called.or(client).and_then(|id| world.peers.with_local(&world.local).find(|node| node.id == id));
+    // A client outside the cluster reaches a LoadBalancer address on the node that answers for the address.
+    let holders = holders(to).unwrap_or_default();
+    let entry = world.peers.with_local(&world.local).find(|node| match called.or(client) {
+        Some(id) => node.id == id,
+        None => holders.iter().any(|holder| holder == node.name.as_str()),
+    });
     let site = Site {
         node: entry.as_ref().map(|node| node.name.to_string()).unwrap_or_default(),
         zone: entry.as_ref().and_then(|node| world.objects.node_labels(node).remove(ZONE)),
@@ -52,7 +64,11 @@ pub fn service_targets(world: &World, query: &Explain) -> Option<ServiceTargets>
         endpoints: Vec::new(),
         reason: String::new(),
         masqueraded_by: None,
+        doubt: None,
     };
+    if client.is_none() {
+        found.doubt = unannounced_addresses(world).into_iter().find(|it| it.0 == to).map(|it| it.1);
+    }
     let Some(balancer) = proxy.balancer_on(frontend, &site) else {
         let reason = proxy.balancers(&service.name).1.first().map(ToString::to_string).unwrap_or_default();
         return Some(ServiceTargets { reason, ..found });
@@ -77,15 +93,17 @@ pub fn service_targets(world: &World, query: &Explain) -> Option<ServiceTargets>
     Some(found)
 }
 
-/// Describes a connection to a cluster address whose Service lacks the port.
+/// Describes a connection to a cluster or LoadBalancer address whose Service lacks the port.
 fn other_port(world: &World, address: IpAddr, query: &Explain) -> Option<ServiceTargets> {
-    let service =
-        world.services.proxy().catalog().services().find(|it| it.spec.addresses.contains(&address))?;
+    let service = world.services.proxy().catalog().services().find(|service| {
+        service.spec.addresses.contains(&address) || service.load_balancer_addresses().any(|it| it == address)
+    })?;
     let reason = format!("it has no {} port {}; it has {}", query.protocol, query.port, service.port_list());
     Some(ServiceTargets {
         service: service.name.to_string(),
         endpoints: Vec::new(),
         reason,
         masqueraded_by: None,
+        doubt: None,
     })
 }

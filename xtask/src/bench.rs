@@ -49,7 +49,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let programs = stage_programs(root)?;
     let (mut tables, mut failed) = (Tables::default(), Vec::new());
     for test in TESTS {
-        let mut command = run::cargo(root, &["test", "--workspace", OPTIMIZED, "--no-fail-fast", "--test", test]);
+        let mut command =
+            run::cargo(root, &["test", "--workspace", OPTIMIZED, "--no-fail-fast", "--test", test]);
         command.args(["--", "--ignored", "--nocapture", "--test-threads=1"]).args(SKIPPED);
         let mut is_skipped = false;
         let outcome = run::streamed(command.env("TARTAN_PROGRAMS", &programs), |line| {

@@ -88,7 +88,7 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
     // removed later, in case a running plugin still adds to it.
     files::remove_all(&Files::find(&places).of_runtime(&places), &mut outcome);
     docker::remove_name_server(&places, &mut outcome);
-    carry_out(&places, &mut outcome);
+    carry_out(&places, matches!(agent, Agent::Answers(_)), &mut outcome);
     drop(lock);
     print_outcome(shared, &outcome)
 }
@@ -112,7 +112,7 @@ fn plan(places: &AgentPaths, agent: &Agent) -> Result<UninstallPlan> {
     Ok(UninstallPlan {
         agent: agent.state(),
         pods: agent.pods(),
-        store: store::plan(places),
+        store: store::plan(places, matches!(agent, Agent::Answers(_))),
         kernel: found.iter().map(ToString::to_string).collect(),
         settings,
         files: files.ours.iter().map(|path| path.display().to_string()).chain(docker::find(places)).collect(),
@@ -144,8 +144,8 @@ fn settings(places: &AgentPaths) -> (Vec<Setting>, Vec<String>) {
 
 /// Performs the removal in this order: leave the store, so that other nodes stop sending traffic here; remove kernel objects;
 /// restore sysctls; delete files. Files come last, because a later attempt needs them to know what remains.
-fn carry_out(places: &AgentPaths, outcome: &mut Uninstalled) {
-    store::leave(places, outcome);
+fn carry_out(places: &AgentPaths, had_agent: bool, outcome: &mut Uninstalled) {
+    store::leave(places, had_agent, outcome);
     clear_kernel(places, outcome);
     restore_settings(places, outcome);
     let complete = outcome.failed.is_empty();

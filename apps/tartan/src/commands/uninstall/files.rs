@@ -15,7 +15,7 @@ use tartan_api::netavark::DRIVER;
 use tartan_api::verb::Uninstalled;
 use tartan_rpc::DelQueue;
 
-use super::places::AgentPaths;
+use super::places::{AgentPaths, DEFAULT_DATABASE};
 use super::store;
 
 /// Path of the CNI plugin in the Debian package. Uninstall keeps this file and symlinks to it, like the package's other
@@ -26,7 +26,9 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// Maximum number of attempts to remove a directory that other processes are still writing to.
 const TRIES: usize = 10;
 /// Files in the agent's state directory, other than databases.
-const STATE: [&str; 30] = [
+const STATE: [&str; 32] = [
+    "docker-networks.json",
+    "docker-networks.json.new",
     "docker-resolvers",
     "docker-resolvers.new",
     "node.json",
@@ -61,8 +63,19 @@ const STATE: [&str; 30] = [
 /// The agent's databases: the records of its pods, and its copy of the mesh's state.
 const RECORDS: [&str; 2] = ["records.db", "mesh.db"];
 /// Files in the agent's run directory, other than sockets.
-const RUN: [&str; 8] =
-    ["mesh", "mesh.new", "unsaved", "unsaved.new", "forwarding", "forwarding.new", "swept", "swept.new"];
+const RUN: [&str; 11] = [
+    "mesh",
+    "mesh.new",
+    "unsaved",
+    "unsaved.new",
+    "forwarding",
+    "forwarding.new",
+    "swept",
+    "swept.new",
+    "lookups.json",
+    "lookups.json.new",
+    docker::RESTART_MARKER,
+];
 /// Suffixes of a database's files: the database itself, SQLite's auxiliary files, and the file that the store's watchers use.
 const DATABASE_SUFFIXES: [&str; 4] = ["", "-wal", "-shm", ".watch"];
 
@@ -81,6 +94,7 @@ impl Files {
         files.ours.extend(RECORDS.iter().flat_map(|name| database(&places.state.join(name))));
         files.ours.extend(RUN.iter().map(|name| places.run.join(name)).filter(|path| is_there(path)));
         files.take_database(places);
+        files.take_unused_database(places);
         files.ours.extend(STATE.iter().map(|name| places.state.join(name)).filter(|path| is_there(path)));
         let config = places.config.iter().map(|path| {
             format!("{}: the configuration, which is removed only when the package is purged", path.display())
@@ -114,6 +128,19 @@ impl Files {
             Some(0) => self.ours.extend(database(&path)),
             Some(_) => keep("the cluster's store, which other nodes still use"),
             None => keep("the cluster's store, which cannot be read"),
+        }
+    }
+
+    /// Handles the default SQLite store, which an agent creates at its first start, if the node now uses another store.
+    fn take_unused_database(&mut self, places: &AgentPaths) {
+        let path = places.state.join(DEFAULT_DATABASE);
+        if !is_there(&path) || places.database().as_ref() == Some(&path) {
+            return;
+        }
+        if store::has_no_network(&path) {
+            self.ours.extend(database(&path));
+        } else {
+            self.kept.push(format!("{}: a store that this node used earlier", path.display()));
         }
     }
 }
@@ -254,5 +281,26 @@ fn reason_to_stay(folder: &Path, refused: ErrorKind) -> Option<&'static str> {
         }
         ErrorKind::ResourceBusy | ErrorKind::ReadOnlyFilesystem => Some("it is an empty mount point"),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_documented_file_is_removed() {
+        let page = include_str!("../../../../../docs/reference/internals.md");
+        let tables = page.split_once("| in the state directory").unwrap().1.split_once("\n## ").unwrap().0;
+        let (state, run) = tables.split_once("| in the run directory").unwrap();
+        for (table, known) in [
+            (state, [&STATE[..], &RECORDS].concat()),
+            (run, [&RUN[..], &["deleted/", docker::SOCKET]].concat()),
+        ] {
+            let cells = table.lines().filter_map(|row| row.split('|').nth(1));
+            let names = Vec::from_iter(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
+            assert!(names.len() > 5, "{names:?}");
+            assert_eq!(names.into_iter().find(|name| !known.contains(name)), None);
+        }
     }
 }

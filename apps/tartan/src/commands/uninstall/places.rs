@@ -18,6 +18,8 @@ use crate::input::usage::Usage;
 
 /// Value of the `store` setting that selects the Kubernetes API.
 pub(super) const KUBERNETES: &str = "kubernetes";
+/// Name of the default SQLite store in the state directory.
+pub(super) const DEFAULT_DATABASE: &str = "tartan.db";
 const STATE: &str = "/var/lib/tartan";
 const RUN: &str = "/run/tartan";
 const CNI_CONFIG: &str = "/etc/cni/net.d";
@@ -93,7 +95,7 @@ impl AgentPaths {
         let config = named.clone().or_else(|| Some(CONFIG.into()).filter(|path: &PathBuf| path.exists()));
         let configured =
             config.as_deref().map_or(Ok(ConfigFile::default()), |path| read(path, args.config.is_some()))?;
-        let usual_store = |state: &Path| format!("sqlite://{}", state.join("tartan.db").display());
+        let usual_store = |state: &Path| format!("sqlite://{}", state.join(DEFAULT_DATABASE).display());
         let state = args.state_dir.clone().or(configured.state_dir).unwrap_or_else(|| STATE.into());
         let run = args.run_dir.clone().or(configured.run_dir).unwrap_or_else(|| RUN.into());
         let store = args.store.clone().or(configured.store).unwrap_or_else(|| usual_store(Path::new(STATE)));

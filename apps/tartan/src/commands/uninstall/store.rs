@@ -2,12 +2,13 @@
 
 use std::fmt;
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 
 use serde::Deserialize;
 use tartan_api::verb::{ReleasedBlock, Uninstalled};
 use tartan_model::NodeId;
-use tartan_store::{BlockKey, EntryKey, NODES, Sqlite, Store, StoreError, blocks_of, withdraw};
+use tartan_store::{BlockKey, EntryKey, NETWORKS, NODES, Sqlite, Store, StoreError, blocks_of, withdraw};
 use tartan_store_etcd::{Etcd, EtcdUrl};
 
 use super::places::{AgentPaths, KUBERNETES};
@@ -34,9 +35,11 @@ fn id(places: &AgentPaths) -> Option<NodeId> {
 /// Returns a message that says why the store cannot be updated, and how to remove the node from another node. The message
 /// includes the ID, because uninstall deletes the file that holds it.
 fn manual_removal_hint(why: &dyn fmt::Display, id: NodeId) -> String {
-    format!(
-        "cannot remove this node from the store: {why}; if `tartan nodes` still lists this node, run `tartan node leave {id}` on another node"
-    )
+    format!("cannot remove this node from the store: {why}; {}", remedy(id))
+}
+
+fn remedy(id: NodeId) -> String {
+    format!("if `tartan nodes` still lists this node, run `tartan node leave {id}` on another node")
 }
 
 /// Opens the store, or returns why it cannot be opened.
@@ -59,8 +62,11 @@ fn open(places: &AgentPaths) -> Result<Arc<dyn Store>, String> {
 
 /// Describes for the user what uninstall will change in the store, or why it cannot change the store. Returns `None` if there
 /// is nothing to do.
-pub(crate) fn plan(places: &AgentPaths) -> Option<String> {
+pub(crate) fn plan(places: &AgentPaths, has_agent: bool) -> Option<String> {
     let id = id(places)?;
+    if has_agent && places.store == GOSSIP {
+        return Some(format!("node {id} leaves the mesh and releases its blocks"));
+    }
     match open(places).and_then(|store| known(store.as_ref(), id).map_err(|error| error.to_string())) {
         Err(why) => Some(manual_removal_hint(&why, id)),
         Ok((false, 0)) => None,
@@ -73,9 +79,14 @@ fn known(store: &dyn Store, id: NodeId) -> Result<(bool, usize), StoreError> {
     Ok((store.get(&EntryKey::Node(id).to_string())?.is_some(), blocks_of(store, id)?.len()))
 }
 
-/// Removes this node from the store, and records the result in `outcome`.
-pub(crate) fn leave(places: &AgentPaths, outcome: &mut Uninstalled) {
+/// Removes this node from the store, and records the result in `outcome`. `had_agent` is true if an agent has just left the cluster.
+pub(crate) fn leave(places: &AgentPaths, had_agent: bool, outcome: &mut Uninstalled) {
     let Some(id) = id(places) else { return };
+    if had_agent && places.store == GOSSIP {
+        return outcome
+            .kept
+            .push(format!("this node's entry on mesh nodes that are unreachable; {}", remedy(id)));
+    }
     match open(places)
         .and_then(|store| remove_from_store(store.as_ref(), id).map_err(|error| error.to_string()))
     {
@@ -102,4 +113,9 @@ pub(crate) fn others(places: &AgentPaths) -> Option<usize> {
     let store = open(places).ok()?;
     let entries = store.list(NODES).ok()?.entries;
     Some(entries.iter().filter(|entry| Some(&entry.key) != own.as_ref()).count())
+}
+
+/// Returns true if a SQLite store can be read and contains no network.
+pub(crate) fn has_no_network(file: &Path) -> bool {
+    Sqlite::open(file).is_ok_and(|store| store.list(NETWORKS).is_ok_and(|list| list.entries.is_empty()))
 }

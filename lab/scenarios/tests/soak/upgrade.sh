@@ -74,7 +74,10 @@ start_denied_probes() {
   done
 }
 
-table_handle() { nft --handle list table bridge tartan | grep -o -m1 'handle [0-9]*'; }
+# Only a node with bridged pods keeps the table.
+table_handle() {
+  [ -z "$(bridge link show)" ] || nft --handle list table bridge tartan | grep -o -m1 'handle [0-9]*'
+}
 
 upgrade_to() {
   handle=$(table_handle)

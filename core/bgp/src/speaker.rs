@@ -87,6 +87,8 @@ pub struct PeerReport {
     pub since: Option<Moment>,
     /// The peer's BGP identifier, while the session is established.
     pub router_id: Option<Ipv4Addr>,
+    /// The address families that the session carries. Empty unless the session is established.
+    pub families: BTreeSet<Family>,
     /// The reason why the session ended or cannot be established.
     pub last_error: Option<String>,
 }
@@ -237,6 +239,7 @@ impl Speaker {
             advertised: peer.advertised.len(),
             since: peer.up.as_ref().map(|(_, since)| *since),
             router_id: peer.up.as_ref().map(|(negotiated, _)| negotiated.router_id),
+            families: peer.up.as_ref().map(|(negotiated, _)| negotiated.families.clone()).unwrap_or_default(),
             last_error: peer.session.last_error().map(str::to_owned),
         })
     }

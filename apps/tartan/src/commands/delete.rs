@@ -1,5 +1,6 @@
 //! The commands that delete objects or remove nodes. On a terminal, they ask for confirmation if pods would be disconnected.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -38,6 +39,7 @@ pub(crate) fn one(
         say(format_args!("note: {note}"));
     }
     let applied = outcome.map_err(|error| suggesting(error, &agent, kind, Some(&name)))?;
+    warn_of_calico_policies(&agent, &[(kind, name)]);
     shared.show(&applied, || table::applied(&applied))
 }
 
@@ -62,23 +64,9 @@ pub(crate) fn of_kind(
     let agent = agent(shared)?;
     let mut objects: Vec<Object> = agent.ask(&Request::Get { kind, name: None })?;
     let (total, namespace) = (objects.len(), namespace.filter(|_| kind.is_namespaced()));
-    let is_selected =
-        |object: &Object| namespace.is_none_or(|it| object.name().starts_with(&format!("{it}/")));
-    objects.retain(is_selected);
+    objects.retain(|object| namespace.is_none_or(|it| namespace_of(&object.name()) == it));
     if objects.len() < total {
         say(format_args!("note: other namespaces have {} more; -A deletes those too", total - objects.len()));
-    }
-    if kind == ObjectKind::NetworkPolicy {
-        // An agent that is too old for this kind has no such objects.
-        let others: Vec<Object> =
-            agent.ask(&Request::Get { kind: CALICO_POLICY, name: None }).unwrap_or_default();
-        let count = others.iter().filter(|object| is_selected(object)).count();
-        if count > 0 {
-            say(format_args!(
-                "warning: Calico NetworkPolicies ({count}) still restrict the pods that they select; list them with: tartan get \
-                 networkpolicy.projectcalico.org -A"
-            ));
-        }
     }
     each(shared, &agent, &objects, prompt)
 }
@@ -88,8 +76,8 @@ fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> R
     let names: Vec<(ObjectKind, String)> =
         objects.iter().map(|object| (object.kind(), object.name())).collect();
     prompt.confirm(|| consequences(agent, &names))?;
-    for (kind, name) in names {
-        match agent.ask::<Applied>(&Request::Delete { kind, name: name.clone() }) {
+    for (kind, name) in &names {
+        match agent.ask::<Applied>(&Request::Delete { kind: *kind, name: name.clone() }) {
             Ok(applied) => deleted.push(applied),
             Err(error) if is_not_found(&error) || lacks_service_support(&error) => {
                 say(format_args!("{kind} {name} does not exist"));
@@ -100,10 +88,44 @@ fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> R
             }
         }
     }
+    if failed.is_none() {
+        warn_of_calico_policies(agent, &names);
+    }
     if failed.is_none() || !deleted.is_empty() {
         shared.show(&deleted, || deleted.iter().map(table::applied).collect())?;
     }
     failed.map_or(Ok(ExitCode::SUCCESS), Err)
+}
+
+/// Warns if a namespace has lost its last Kubernetes NetworkPolicy but has Calico policies, because users then expect its pods to
+/// be unrestricted.
+fn warn_of_calico_policies(agent: &Agent, deleted: &[(ObjectKind, String)]) {
+    match count_remaining_calico_policies(agent, deleted) {
+        Ok(0) => {}
+        Ok(count) => say(format_args!(
+            "warning: Calico NetworkPolicies ({count}) still restrict the pods that they select; list them with: tartan get \
+             networkpolicy.projectcalico.org -A"
+        )),
+        Err(error) => say(format_args!("note: cannot check for remaining Calico NetworkPolicies: {error:#}")),
+    }
+}
+
+fn count_remaining_calico_policies(agent: &Agent, deleted: &[(ObjectKind, String)]) -> Result<usize> {
+    let policies = deleted.iter().filter(|(kind, _)| *kind == ObjectKind::NetworkPolicy);
+    let mut namespaces: BTreeSet<&str> = policies.map(|(_, name)| namespace_of(name)).collect();
+    if namespaces.is_empty() {
+        return Ok(0);
+    }
+    let list = |kind| agent.ask::<Vec<Object>>(&Request::Get { kind, name: None });
+    for policy in list(ObjectKind::NetworkPolicy)? {
+        namespaces.remove(namespace_of(&policy.name()));
+    }
+    Ok(list(CALICO_POLICY)?.iter().filter(|policy| namespaces.contains(namespace_of(&policy.name()))).count())
+}
+
+/// Returns the namespace of an object that is named `NAMESPACE/NAME`.
+fn namespace_of(name: &str) -> &str {
+    name.split_once('/').map_or("", |(namespace, _)| namespace)
 }
 
 /// Removes a node from the cluster: the one with the given name or ID, or by default this node.

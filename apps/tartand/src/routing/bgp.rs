@@ -339,6 +339,7 @@ impl BgpSpeaker {
             advertised: 0,
             since: None,
             router_id: None,
+            families: BTreeSet::new(),
             last_error: self.passwords.failure(peer).map(str::to_owned),
         })
     }

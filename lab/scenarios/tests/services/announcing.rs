@@ -222,9 +222,14 @@ fn an_overlay_announces_other_addresses_by_bgp() {
         let spec = json!({"peerIP": address, "asNumber": 65_000});
         let peer = json!({"apiVersion": "projectcalico.org/v3", "kind": "BGPPeer", "metadata": {"name": name}, "spec": spec});
         apply(&lab, &peer.to_string());
+        if name == "ipv4" {
+            wait_until("the missing family is reported", TIMEOUT, || {
+                condition(&lab, "n3", "LoadBalancerNotAnswered").is_some_and(|it| it.contains("accepts IPv6"))
+            });
+        }
     }
     targets.iter().for_each(|target| wait_for_pods(&lab, "outside", *target, &["web1", "web2"]));
-    assert_eq!(condition(&lab, "n3", "LoadBalancerNotAnswered"), None);
+    wait_until("the warning ends", TIMEOUT, || condition(&lab, "n3", "LoadBalancerNotAnswered").is_none());
     assert_eq!(row(&lab, "n3", "web")["announced_by"], json!(NODES));
     assert!(!on_router(&["ip", "route"]).contains("10.244."), "the overlay's blocks are announced");
     relabel(&lab, "web1", "spare");

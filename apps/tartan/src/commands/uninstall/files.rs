@@ -137,7 +137,7 @@ impl Files {
         if !is_there(&path) || places.database().as_ref() == Some(&path) {
             return;
         }
-        if store::has_no_network(&path) {
+        if store::has_no_objects(&path) {
             self.ours.extend(database(&path));
         } else {
             self.kept.push(format!("{}: a store that this node used earlier", path.display()));

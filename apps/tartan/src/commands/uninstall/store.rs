@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 use tartan_api::verb::{ReleasedBlock, Uninstalled};
 use tartan_model::NodeId;
-use tartan_store::{BlockKey, EntryKey, NETWORKS, NODES, Sqlite, Store, StoreError, blocks_of, withdraw};
+use tartan_store::{BlockKey, EntryKey, NODES, Sqlite, Store, StoreError, blocks_of, withdraw};
 use tartan_store_etcd::{Etcd, EtcdUrl};
 
 use super::places::{AgentPaths, KUBERNETES};
@@ -115,7 +115,35 @@ pub(crate) fn others(places: &AgentPaths) -> Option<usize> {
     Some(entries.iter().filter(|entry| Some(&entry.key) != own.as_ref()).count())
 }
 
-/// Returns true if a SQLite store can be read and contains no network.
-pub(crate) fn has_no_network(file: &Path) -> bool {
-    Sqlite::open(file).is_ok_and(|store| store.list(NETWORKS).is_ok_and(|list| list.entries.is_empty()))
+/// Returns true if a SQLite store can be read, and holds no object that a user applied and no key from a newer release.
+pub(crate) fn has_no_objects(file: &Path) -> bool {
+    let is_bookkeeping = |key: &str| EntryKey::parse(key).is_some_and(|key| key.into_object().is_none());
+    let listing = Sqlite::open(file).ok().and_then(|store| store.list("").ok());
+    listing.is_some_and(|listing| listing.entries.iter().all(|entry| is_bookkeeping(&entry.key)))
+}
+
+#[cfg(test)]
+mod tests {
+    use tartan_store::{Durability, Expect};
+
+    use super::*;
+
+    #[test]
+    fn only_a_store_without_objects_is_disposable() {
+        let node = format!("{NODES}{}", "ab".repeat(16));
+        for (key, is_disposable) in [
+            ("deleted/default", true),
+            ("network/default", false),
+            ("policy/shop/deny", false),
+            ("newer/key", false),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let file = folder.path().join("tartan.db");
+            let store = Sqlite::open(&file).unwrap();
+            for key in [node.as_str(), key] {
+                store.put(key, b"{}", Expect::Any, Durability::Crash).unwrap();
+            }
+            assert_eq!(has_no_objects(&file), is_disposable, "{key}");
+        }
+    }
 }

@@ -8,28 +8,37 @@ metadata:
   name: tartan-agents
 spec:
   failurePolicy: Fail
+  # The defaults are spelled out. The API server treats this field as one value, so a server-side apply would otherwise conflict.
   matchConstraints:
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
     resourceRules:
     - apiGroups: [tartan.dev]
       apiVersions: ["*"]
       operations: [CREATE, UPDATE, DELETE]
       resources: [nodestates, nodestates/status, nodeendpoints, addressblocks]
+      scope: "*"
     - apiGroups: [tartan.dev]
       apiVersions: ["*"]
       operations: [CREATE]
       resources: [clusternetworks]
+      scope: "*"
     - apiGroups: [tartan.dev]
       apiVersions: ["*"]
       operations: [UPDATE]
       resources: [clusternetworks/status]
+      scope: "*"
     - apiGroups: [""]
       apiVersions: [v1]
       operations: [UPDATE]
       resources: [nodes/status]
+      scope: "*"
     - apiGroups: [coordination.k8s.io]
       apiVersions: [v1]
       operations: [CREATE, UPDATE, DELETE]
       resources: [leases]
+      scope: "*"
   matchConditions:
   - name: agents
     expression: request.userInfo.username == 'system:serviceaccount:tartan-system:tartan'

@@ -81,7 +81,14 @@ impl Cluster {
             self.kubectl(&["rollout", "status", agents, "--namespace", NAMESPACE, "--timeout=120s"])?;
         }
         self.kubectl(&["wait", "--for=condition=Ready", "nodes", "--all", "--timeout=60s"])?;
-        // The installer's Job is deleted once it has applied the settings.
+        self.wait_for_installer()
+    }
+
+    /// Waits until the installer has applied the manifest's settings, after which its Job is deleted.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub fn wait_for_installer(&self) -> Result<()> {
         let deadline = Instant::now() + INSTALLER_TIMEOUT;
         while self
             .kubectl(&["get", "jobs", "--namespace", NAMESPACE, "--output=name"])?

@@ -9,13 +9,14 @@ use tartan_model::Family;
 use tartan_netlab::matrix::{self, Protocol, Question};
 use tartan_scenarios::wait_until;
 
-use super::{Shared, WAIT_TIMEOUT, ask};
+use super::{Namespace, Shared, WAIT_TIMEOUT, ask};
 
 const NODE_PORT: u16 = 30_080;
 const HOST_PORT: u16 = 18_080;
 
-/// Runs a Deployment with `count` pods, and checks every way to reach them in each IP family of the cluster.
-pub(crate) fn run_applications(cluster: &Shared, count: usize) {
+/// Runs a Deployment with `count` pods, and checks every way to reach them in each IP family of the cluster. The pods run
+/// until the returned namespace is dropped.
+pub(crate) fn run_applications(cluster: &Shared, count: usize) -> Namespace<'_> {
     let apps = cluster.namespace("apps");
     cluster.apply(&objects(count).to_string()).unwrap();
     apps.ok(&["rollout", "status", "deployment/web", "--timeout=120s"]);
@@ -79,6 +80,7 @@ pub(crate) fn run_applications(cluster: &Shared, count: usize) {
     assert_eq!(apps.ok(&["exec", name, "--", "hostname"]).trim(), name);
     cluster.wait_for_name("apps", name, &service);
     assert_flows_are_logged(cluster);
+    apps
 }
 
 /// Asserts that the flow logs of the nodes name the Deployment and the Service, and list each connection only once.

@@ -38,8 +38,15 @@ while [ $NUMBER = 1 ] && ! tartan apply -f - >/dev/null 2>&1 <<END
 END
 do sleep 1; done
 ip netns add pod
-export CNI_COMMAND=ADD CNI_CONTAINERID=pod CNI_NETNS=/run/netns/pod CNI_IFNAME=eth0 CNI_PATH=/nonexistent
-until result=$(echo '{"cniVersion": "1.1.0", "name": "tartan", "type": "tartan-cni"}' | tartan-cni); do sleep 1; done
+export CNI_CONTAINERID=pod CNI_NETNS=/run/netns/pod CNI_IFNAME=eth0 CNI_PATH=/nonexistent
+cni() { echo '{"cniVersion": "1.1.0", "name": "tartan", "type": "tartan-cni"}' | CNI_COMMAND=$1 tartan-cni; }
+deadline=$(($(date +%s) + 200))
+until result=$(cni ADD); do
+    [ $(date +%s) -lt $deadline ] || { echo "$result"; tartan status || true; tail -n 50 /run/tartand.log; exit 1; }
+    # Like a runtime, follow a failed ADD with a DEL. An ADD that timed out may still finish, and a repeated one is refused.
+    cni DEL >&2 || true
+    sleep 1
+done
 echo "$result"
 "#;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 use tartan_kernel::netns;
 use tartan_model::Family;
 use tartan_scenarios::policies::{add_pods, apply};
@@ -82,9 +82,27 @@ pub(crate) fn set(lab: &Lab, key: &str, value: impl Into<Value>) {
     apply(lab, &network.to_string());
 }
 
-/// Flushes a node's conntrack table, to simulate the expiry of all connections.
+/// Flushes a node's conntrack table, to simulate the expiry of all connections. Uses netlink directly, because the virtual
+/// machines lack the program `conntrack`.
 pub(crate) fn flush_conntrack(lab: &Lab, node: &str) {
-    lab.on_node(node, &["conntrack", "-F"]);
+    const IPCTNL_MSG_CT_DELETE: u16 = 0x0102;
+    const NLM_F_REQUEST_ACK: u16 = 5;
+    const AF_NETLINK: i32 = 16;
+    const NETLINK_NETFILTER: i32 = 12;
+    let request = [
+        &20_u32.to_ne_bytes()[..],
+        &IPCTNL_MSG_CT_DELETE.to_ne_bytes(),
+        &NLM_F_REQUEST_ACK.to_ne_bytes(),
+        &[0; 12],
+    ];
+    inside(&lab.netns(node), || {
+        let mut socket =
+            Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(Protocol::from(NETLINK_NETFILTER)))
+                .unwrap();
+        socket.write_all(&request.concat()).unwrap();
+        let mut answer = [0; 64];
+        assert!(socket.read(&mut answer).unwrap() >= 20 && answer[16..20] == [0; 4], "{answer:?}");
+    });
 }
 
 /// Moves the calling thread into a network namespace.

@@ -121,6 +121,15 @@ fn assert_nothing_is_left(cluster: &Shared) {
     });
 }
 
+/// Returns the flags of the `tartan manifest` command that an error message suggests, without their shell quotes.
+fn suggested_flags(message: &str) -> Vec<&str> {
+    let flags = message.split_once("use: tartan manifest ").unwrap().1.lines().next().unwrap();
+    let parts = flags.split('\'').enumerate();
+    parts
+        .flat_map(|(i, part)| if i % 2 == 1 { vec![part] } else { part.split_whitespace().collect() })
+        .collect()
+}
+
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn nodes_move_from_flannel_and_back_without_losing_a_probe() {
@@ -135,11 +144,14 @@ fn nodes_move_from_flannel_and_back_without_losing_a_probe() {
     };
     assert!(refusal(&["n1"]).contains("tartan manifest --preset flannel"));
     cluster.ok(&["label", "nodes", "--all", "tartan.dev/agent=disabled"]);
-    let wrong = cluster.manifest(&["--set", "vxlan.vni=7"]).unwrap();
+    let wrong = cluster.manifest(&["--set=vxlan.vni=7", "--set=pools=[{cidr: 10.250.0.0/16}]"]).unwrap();
     cluster.load_image(&wrong).unwrap();
     cluster.apply(&wrong).unwrap();
-    assert!(refusal(&["n1"]).contains("does not fit flannel in: vxlan"));
-    cluster.apply(&cluster.manifest(&[]).unwrap()).unwrap();
+    cluster.wait_for_installer().unwrap();
+    let refused = refusal(&["n1"]);
+    assert!(refused.contains("does not fit flannel in: vxlan, pools"), "{refused}");
+    cluster.apply(&cluster.manifest(&suggested_flags(&refused)).unwrap()).unwrap();
+    cluster.wait_for_installer().unwrap();
 
     // A PodDisruptionBudget blocks the drain, so the first migration attempt stops halfway.
     cluster.ok(&[

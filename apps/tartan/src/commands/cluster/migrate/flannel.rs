@@ -265,7 +265,7 @@ pub(super) fn is_linux(node: &Value) -> bool {
     text(node, "/metadata/labels/kubernetes.io~1os").is_none_or(|system| system == "linux")
 }
 
-/// Returns Tartan's network. Before the first agent has run, only the manifest describes it.
+/// Returns Tartan's network. Until the installer or an agent has created it, only the manifest describes it.
 pub(super) fn tartan_network(cluster: &Kubectl) -> Result<Network> {
     let stored = cluster
         .list(&["clusternetworks"])?

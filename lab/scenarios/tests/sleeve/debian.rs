@@ -68,7 +68,7 @@ fn inside_a_virtual_machine() {
         assert!(lab.full_within(WAIT_TIMEOUT).is_some());
     }
     let status = lab.status("n1");
-    assert!(status["warnings"].to_string().contains("let IP protocol 50 (ESP) pass"), "{status}");
+    assert!(status["warnings"].to_string().contains("allow IP protocol 50 (ESP)"), "{status}");
     step("the sleeve carries what IPsec cannot");
     let heard = wire.end();
     assert!(heard.frames > 100 && heard.secrets == 0, "{heard:?}");

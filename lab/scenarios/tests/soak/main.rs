@@ -25,7 +25,7 @@ use serde_json::Value;
 use tartan_scenarios::births::no_packet_escapes;
 use tartan_scenarios::figures::quantile;
 use tartan_scenarios::{
-    Container, FaultSequence, Lab, Probe, Probes, SeededRng, holds_within, left_of_pods, policies,
+    Container, FaultSequence, Lab, Probe, Probes, SeededRng, holds_within, left_of_pods, policies, wait_until,
 };
 
 /// Number of random fault sequences.
@@ -188,7 +188,12 @@ fn pods() {
                 [0; 6],
                 "{node}: links, routes, FDB entries, endpoints, records"
             );
-            assert_eq!(lab.ask(node, &["plan"])["steps"].as_array().map(Vec::len), Some(0));
+            // The agents may still be applying the last changes, so only steps that remain are a fault.
+            wait_until("the kernel matches the agent's plan", Duration::from_secs(5), || {
+                let steps = lab.ask(node, &["plan"])["steps"].take();
+                println!("pending on {node}: {steps}");
+                steps.as_array().is_some_and(Vec::is_empty)
+            });
         }
         row(
             &format!(

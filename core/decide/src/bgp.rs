@@ -1,5 +1,6 @@
 //! Computes this node's BGP configuration: the speaker's settings, its peers, and the prefixes that it announces.
 
+pub(crate) mod carried;
 pub(crate) mod filters;
 pub(crate) mod gaps;
 pub(crate) mod services;

@@ -18,8 +18,8 @@ pub(crate) mod survey;
 pub(crate) mod topology;
 
 pub use crate::addresses::{is_node_address, node_at};
+pub use crate::bgp::carried::uncarried_services;
 pub use crate::bgp::gaps::{bgp_warnings, bypassed_filters, missing_session, missing_sessions};
-pub use crate::bgp::services::uncarried_services;
 pub use crate::bgp::{
     bgp_blocks_of, bgp_peers, bgp_prefixes, bgp_speaker, has_bgp_failover, learned_route_context,
     routers_off_uplink,

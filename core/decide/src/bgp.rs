@@ -124,12 +124,19 @@ impl LearnedRouteContext {
 
 /// Returns true if a node is configured to have a session with a router, or with another node that may relay its routes.
 pub(crate) fn has_router(world: &World, node: &Node) -> bool {
+    !routers_of(world, node).is_empty()
+}
+
+/// Returns the addresses of a node's routers. A BGPPeer that selects other nodes instead of naming an address yields `None`.
+fn routers_of(world: &World, node: &Node) -> Vec<Option<IpAddr>> {
     let labels = world.objects.node_labels(node);
-    world.networks.with_bgp(&world.local).any(|(_, bgp)| !bgp.peers.is_empty())
-        || world
-            .objects
-            .all::<calico::BgpPeer>()
-            .any(|peer| sessions::selects(&peer.spec, &node.name, &labels))
+    let of_networks = world.networks.with_bgp(&world.local).flat_map(|(_, bgp)| &bgp.peers);
+    let specs = world.objects.all::<calico::BgpPeer>().map(|peer| &peer.spec);
+    let of_objects = specs.filter(|spec| sessions::selects(spec, &node.name, &labels));
+    of_networks
+        .map(|router| Some(router.address))
+        .chain(of_objects.map(|spec| spec.peer_ip.map(|PeerAddress(address)| address)))
+        .collect()
 }
 
 /// Returns the settings of this node's BGP speaker, or `None` if it needs none, or if the node has no address.

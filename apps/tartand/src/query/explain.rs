@@ -48,7 +48,9 @@ impl View<'_> {
 
     /// Returns the destinations of a connection, if it is for a Service that Tartan implements.
     pub(crate) fn service_targets(&self, asked: &Explain) -> Option<ServiceTargets> {
-        query::service_targets(self.state.world(), asked, |address| self.services.holders(address))
+        query::service_targets(self.state.world(), asked, &self.routing.sessions(), |address| {
+            self.services.holders(address)
+        })
     }
 
     /// Returns the network namespace of the pod with this address, or `None` if the address is this node's own.

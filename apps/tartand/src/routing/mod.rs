@@ -311,6 +311,11 @@ impl Routing {
         self.speaker.peer_reports()
     }
 
+    /// Returns a report of each BGP session, whether it is established or not.
+    pub(crate) fn sessions(&self) -> Vec<tartan_bgp::PeerReport> {
+        self.peer_reports().map(|reports| reports.peers).unwrap_or_default()
+    }
+
     /// Returns the number of prefixes that have a learned route.
     pub(crate) fn learned(&self) -> usize {
         self.rib.routes().count()

@@ -47,9 +47,7 @@ impl Monitored for Routing {
             routers.entry((peer.asn, id)).or_default().push(peer.address);
         }
         out.extend(query::bypassed_filters(world, routers.values()).iter().map(Report::of));
-        if let Some(reports) = self.peer_reports() {
-            out.add_each(Code::LoadBalancerNotAnswered, query::uncarried_services(world, &reports.peers));
-        }
+        out.add_each(Code::LoadBalancerNotAnswered, query::uncarried_services(world, &self.sessions()));
     }
 
     fn metrics(&self, _: &Context<'_>, out: &mut Samples) {

@@ -6,12 +6,14 @@ use std::sync::Arc;
 
 use tartan_api::container::NAMESPACE;
 use tartan_api::services::{ServiceEndpointRow, ServicePortRow, ServiceRow};
+use tartan_bgp::PeerReport;
 use tartan_model::{Cidr, Family, Feature, IfName, InterfaceAddress, Node, ObjectName};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::service as stored;
 use tartan_services::election::Ballot;
 use tartan_services::{Readiness, Service, targets};
 
+use crate::bgp::carried::is_uncarried;
 use crate::bgp::services::{is_excluded, ranges};
 use crate::services::definitions::{preview, stored_services, time_of};
 use crate::services::has_services;
@@ -126,7 +128,12 @@ pub fn unannounced_addresses(world: &World) -> Vec<(IpAddr, String)> {
 }
 
 /// Lists all Services. `holders` returns who answers for an address, or `None` if this node takes no part in its election.
-pub fn report_services(world: &World, holders: impl Fn(IpAddr) -> Option<Vec<String>>) -> Vec<ServiceRow> {
+/// `peers` are this node's BGP sessions.
+pub fn report_services(
+    world: &World,
+    peers: &[PeerReport],
+    holders: impl Fn(IpAddr) -> Option<Vec<String>>,
+) -> Vec<ServiceRow> {
     let (catalog, nodes) =
         (world.services.proxy().catalog(), Vec::from_iter(world.peers.with_local(&world.local)));
     let by_bgp = if bgp::bgp_routers(world).next().is_some() { ranges(world) } else { Vec::new() };
@@ -154,6 +161,7 @@ pub fn report_services(world: &World, holders: impl Fn(IpAddr) -> Option<Vec<Str
                 let has_router = |node: &&Node| {
                     is_routed
                         && bgp::has_router(world, node)
+                        && !is_uncarried(world, node, Family::of(*address), peers)
                         && !world.services.proxy().is_silent(node.name.as_str())
                 };
                 accepting(world, service, &nodes)

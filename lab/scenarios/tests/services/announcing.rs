@@ -226,6 +226,24 @@ fn an_overlay_announces_other_addresses_by_bgp() {
             wait_until("the missing family is reported", TIMEOUT, || {
                 condition(&lab, "n3", "LoadBalancerNotAnswered").is_some_and(|it| it.contains("accepts IPv6"))
             });
+            let explain = |client: &str, target: usize| {
+                let run = lab.verb("n3", &["explain", client, &targets[target].to_string()]);
+                run.stdout + &run.stderr
+            };
+            assert!(explain("2001:db8:ffff::2", 1).contains("no BGP router accepts IPv6"));
+            assert!(!explain("192.0.2.2", 0).contains("no node announces"));
+            for (name, family, announcers) in [("only4", "IPv4", json!(NODES)), ("only6", "IPv6", json!([]))]
+            {
+                let spec = json!({"type": "LoadBalancer", "ipFamilies": [family], "selector": {"app": "web"}, "ports": [{"port": 80}]});
+                let service =
+                    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+                apply(&lab, &service.to_string());
+                wait_until("only the accepted family is announced", TIMEOUT, || {
+                    let row = row(&lab, "n3", name);
+                    row["external_addresses"][0].is_string() && row["announced_by"] == announcers
+                });
+                lab.verb("n1", &["delete", "service", name]).ok();
+            }
         }
     }
     targets.iter().for_each(|target| wait_for_pods(&lab, "outside", *target, &["web1", "web2"]));

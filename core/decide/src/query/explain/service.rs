@@ -3,10 +3,12 @@
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::{Explain, Party};
+use tartan_bgp::PeerReport;
 use tartan_dataplane::services::{Frontend, Host};
 use tartan_model::{Family, NodeName, Protocol};
 use tartan_services::{Site, why_unserved};
 
+use crate::bgp::carried::uncarried_address;
 use crate::query::resolve::address_pairs;
 use crate::query::unannounced_addresses;
 use crate::services::site::ZONE;
@@ -28,10 +30,11 @@ pub struct ServiceTargets {
 }
 
 /// Returns where this cluster's nodes send a connection, or `None` if it is not for a Service. `holders` returns the
-/// hosts that answer ARP or NDP requests for an address.
+/// hosts that answer ARP or NDP requests for an address. `peers` are this node's BGP sessions.
 pub fn service_targets(
     world: &World,
     query: &Explain,
+    peers: &[PeerReport],
     holders: impl Fn(IpAddr) -> Option<Vec<String>>,
 ) -> Option<ServiceTargets> {
     world.services.table()?;
@@ -67,7 +70,9 @@ pub fn service_targets(
         doubt: None,
     };
     if client.is_none() {
-        found.doubt = unannounced_addresses(world).into_iter().find(|it| it.0 == to).map(|it| it.1);
+        let unannounced = unannounced_addresses(world).into_iter().find(|it| it.0 == to).map(|it| it.1);
+        found.doubt =
+            unannounced.or_else(|| uncarried_address(world, to, peers).filter(|_| holders.is_empty()));
     }
     let Some(balancer) = proxy.balancer_on(frontend, &site) else {
         let reason = proxy.balancers(&service.name).1.first().map(ToString::to_string).unwrap_or_default();

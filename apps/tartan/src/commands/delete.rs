@@ -39,7 +39,9 @@ pub(crate) fn one(
         say(format_args!("note: {note}"));
     }
     let applied = outcome.map_err(|error| suggesting(error, &agent, kind, Some(&name)))?;
-    warn_of_calico_policies(&agent, &[(kind, name)]);
+    if kind == ObjectKind::NetworkPolicy {
+        warn_of_calico_policies(&agent, |it| it == namespace_of(&name));
+    }
     shared.show(&applied, || table::applied(&applied))
 }
 
@@ -51,7 +53,14 @@ pub(crate) fn all(
     prompt: Prompt,
 ) -> Result<ExitCode> {
     let agent = agent(shared)?;
-    each(shared, &agent, &files::read(files, &ReadOptions { namespace, ..ReadOptions::default() })?, prompt)
+    let objects = files::read(files, &ReadOptions { namespace, ..ReadOptions::default() })?;
+    each(shared, &agent, &objects, prompt)?;
+    let policies = objects.iter().filter(|object| object.kind() == ObjectKind::NetworkPolicy);
+    let namespaces: BTreeSet<String> = policies.map(|policy| namespace_of(&policy.name()).into()).collect();
+    if !namespaces.is_empty() {
+        warn_of_calico_policies(&agent, |it| namespaces.contains(it));
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Deletes all objects of a kind, in one namespace if one is given and the kind has namespaces.
@@ -64,14 +73,19 @@ pub(crate) fn of_kind(
     let agent = agent(shared)?;
     let mut objects: Vec<Object> = agent.ask(&Request::Get { kind, name: None })?;
     let (total, namespace) = (objects.len(), namespace.filter(|_| kind.is_namespaced()));
-    objects.retain(|object| namespace.is_none_or(|it| namespace_of(&object.name()) == it));
+    let is_selected = |candidate: &str| namespace.is_none_or(|it| candidate == it);
+    objects.retain(|object| is_selected(namespace_of(&object.name())));
     if objects.len() < total {
         say(format_args!("note: other namespaces have {} more; -A deletes those too", total - objects.len()));
     }
-    each(shared, &agent, &objects, prompt)
+    each(shared, &agent, &objects, prompt)?;
+    if kind == ObjectKind::NetworkPolicy {
+        warn_of_calico_policies(&agent, is_selected);
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
-fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> Result<ExitCode> {
+fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> Result<()> {
     let (mut deleted, mut failed) = (Vec::new(), None);
     let names: Vec<(ObjectKind, String)> =
         objects.iter().map(|object| (object.kind(), object.name())).collect();
@@ -88,19 +102,16 @@ fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> R
             }
         }
     }
-    if failed.is_none() {
-        warn_of_calico_policies(agent, &names);
-    }
     if failed.is_none() || !deleted.is_empty() {
         shared.show(&deleted, || deleted.iter().map(table::applied).collect())?;
     }
-    failed.map_or(Ok(ExitCode::SUCCESS), Err)
+    failed.map_or(Ok(()), Err)
 }
 
-/// Warns if a namespace has lost its last Kubernetes NetworkPolicy but has Calico policies, because users then expect its pods to
-/// be unrestricted.
-fn warn_of_calico_policies(agent: &Agent, deleted: &[(ObjectKind, String)]) {
-    match count_remaining_calico_policies(agent, deleted) {
+/// Warns if a selected namespace has no Kubernetes NetworkPolicy left but has Calico policies, because users then expect its pods
+/// to be unrestricted.
+fn warn_of_calico_policies(agent: &Agent, is_selected: impl Fn(&str) -> bool) {
+    match count_remaining_calico_policies(agent, is_selected) {
         Ok(0) => {}
         Ok(count) => say(format_args!(
             "warning: Calico NetworkPolicies ({count}) still restrict the pods that they select; list them with: tartan get \
@@ -110,17 +121,13 @@ fn warn_of_calico_policies(agent: &Agent, deleted: &[(ObjectKind, String)]) {
     }
 }
 
-fn count_remaining_calico_policies(agent: &Agent, deleted: &[(ObjectKind, String)]) -> Result<usize> {
-    let policies = deleted.iter().filter(|(kind, _)| *kind == ObjectKind::NetworkPolicy);
-    let mut namespaces: BTreeSet<&str> = policies.map(|(_, name)| namespace_of(name)).collect();
-    if namespaces.is_empty() {
-        return Ok(0);
-    }
-    let list = |kind| agent.ask::<Vec<Object>>(&Request::Get { kind, name: None });
-    for policy in list(ObjectKind::NetworkPolicy)? {
-        namespaces.remove(namespace_of(&policy.name()));
-    }
-    Ok(list(CALICO_POLICY)?.iter().filter(|policy| namespaces.contains(namespace_of(&policy.name()))).count())
+fn count_remaining_calico_policies(agent: &Agent, is_selected: impl Fn(&str) -> bool) -> Result<usize> {
+    let namespaces = |kind| -> Result<Vec<String>> {
+        let policies: Vec<Object> = agent.ask(&Request::Get { kind, name: None })?;
+        Ok(policies.iter().map(|policy| namespace_of(&policy.name()).into()).collect())
+    };
+    let with_policy = BTreeSet::from_iter(namespaces(ObjectKind::NetworkPolicy)?);
+    Ok(namespaces(CALICO_POLICY)?.iter().filter(|it| is_selected(it) && !with_policy.contains(*it)).count())
 }
 
 /// Returns the namespace of an object that is named `NAMESPACE/NAME`.

@@ -12,7 +12,7 @@ use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
 use crate::client::agent::{Agent, is_not_found};
 use crate::client::fleet::agent;
-use crate::client::older_agent::lacks_service_support;
+use crate::client::older_agent::{is_unknown_request, lacks_service_support};
 use crate::client::target::Shared;
 use crate::commands::get::{checked_name, suggesting};
 use crate::input::files;
@@ -117,6 +117,8 @@ fn warn_of_calico_policies(agent: &Agent, is_selected: impl Fn(&str) -> bool) {
             "warning: Calico NetworkPolicies ({count}) still restrict the pods that they select; list them with: tartan get \
              networkpolicy.projectcalico.org -A"
         )),
+        // An agent that does not know the kind has no such policies.
+        Err(error) if is_unknown_request(&error) => {}
         Err(error) => say(format_args!("note: cannot check for remaining Calico NetworkPolicies: {error:#}")),
     }
 }

@@ -13,7 +13,7 @@ use tartan_objects::service as stored;
 use tartan_services::election::Ballot;
 use tartan_services::{Readiness, Service, targets};
 
-use crate::bgp::carried::is_uncarried;
+use crate::bgp::carried::Obstacle;
 use crate::bgp::services::{is_excluded, ranges};
 use crate::services::definitions::{preview, stored_services, time_of};
 use crate::services::has_services;
@@ -161,7 +161,7 @@ pub fn report_services(
                 let has_router = |node: &&Node| {
                     is_routed
                         && bgp::has_router(world, node)
-                        && !is_uncarried(world, node, Family::of(*address), peers)
+                        && Obstacle::of(world, node, Family::of(*address), peers).is_none()
                         && !world.services.proxy().is_silent(node.name.as_str())
                 };
                 accepting(world, service, &nodes)

@@ -194,6 +194,23 @@ const ROUTER: &str = "router id 192.0.2.1; protocol device {}
     protocol bgp from nodes { neighbor range fd00:30::/64 as 64512; ipv6 { import all; export none; }; }";
 
 #[test]
+fn nodes_without_an_ipv6_address_report_unannounced_ipv6_services() {
+    let lab = up("--preset flannel --underlay ipv4");
+    add_pools(&lab, ["203.0.113.0/24", "2001:db8:113::/120"]);
+    let spec = json!({"peerIP": "172.30.255.254", "asNumber": 65_000});
+    let peer = json!({"apiVersion": "projectcalico.org/v3", "kind": "BGPPeer", "metadata": {"name": "router"}, "spec": spec});
+    apply(&lab, &peer.to_string());
+    let targets = add_web(&lab, &json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local"})).external;
+    wait_until("a node with an endpoint warns", TIMEOUT, || {
+        condition(&lab, "n1", "LoadBalancerNotAnswered").is_some_and(|it| it.contains("no IPv6 address"))
+    });
+    wait_until("a node without an endpoint explains the cause", TIMEOUT, || {
+        let run = lab.verb("n3", &["explain", "2001:db8:ffff::2", &targets[1].to_string()]);
+        (run.stdout + &run.stderr).contains("no IPv6 address")
+    });
+}
+
+#[test]
 fn an_overlay_announces_other_addresses_by_bgp() {
     let lab = up("--preset flannel");
     let [config, control] = ["bird.conf", "bird.ctl"].map(|name| lab.file("n1", name).display().to_string());
@@ -227,10 +244,10 @@ fn an_overlay_announces_other_addresses_by_bgp() {
                 condition(&lab, "n3", "LoadBalancerNotAnswered").is_some_and(|it| it.contains("accepts IPv6"))
             });
             let explain = |client: &str, target: usize| {
-                let run = lab.verb("n3", &["explain", client, &targets[target].to_string()]);
+                let run = lab.verb("n3", &["explain", client, &targets[target].to_string()]).ok();
                 run.stdout + &run.stderr
             };
-            assert!(explain("2001:db8:ffff::2", 1).contains("no BGP router accepts IPv6"));
+            assert!(explain("2001:db8:ffff::2", 1).contains("none of its BGP routers accepts IPv6"));
             assert!(!explain("192.0.2.2", 0).contains("no node announces"));
             for (name, family, announcers) in [("only4", "IPv4", json!(NODES)), ("only6", "IPv6", json!([]))]
             {

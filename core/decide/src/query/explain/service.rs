@@ -71,8 +71,7 @@ pub fn service_targets(
     };
     if client.is_none() {
         let unannounced = unannounced_addresses(world).into_iter().find(|it| it.0 == to).map(|it| it.1);
-        found.doubt =
-            unannounced.or_else(|| uncarried_address(world, to, peers).filter(|_| holders.is_empty()));
+        found.doubt = unannounced.or_else(|| uncarried_address(world, to, peers));
     }
     let Some(balancer) = proxy.balancer_on(frontend, &site) else {
         let reason = proxy.balancers(&service.name).1.first().map(ToString::to_string).unwrap_or_default();

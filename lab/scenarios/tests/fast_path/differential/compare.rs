@@ -20,8 +20,6 @@ const MAX_TIMEOUT_DIFFERENCE: u32 = 30;
 const MAX_ACKNOWLEDGEMENT_DELAY: Duration = Duration::from_secs(2);
 /// Age in seconds at which conntrack treats a UDP flow with replies as a stream.
 const STREAM_AGE: u32 = 2;
-/// Size in bytes of a TCP reset over IPv4 and over IPv6.
-const RESET_SIZES: [u64; 2] = [40, 60];
 
 /// Returns the differences in the data that the applications have received. `players[0]` is the reference lab, without the fast
 /// path.
@@ -151,16 +149,9 @@ fn records(flows: &[Value], port: u16) -> Vec<(Value, [Option<u64>; 2])> {
     };
     let has_port = |flow: &&Value| flow["destination"]["port"] == port || flow["source"]["port"] == port;
     let mut all: Vec<_> = flows.iter().filter(has_port).map(describe).collect();
+    all.dedup_by(|one, other| one == other && one.0[2] == "denied");
     // Sort by description, because a datagram and its reply can create entries on two nodes with the same timestamp.
     all.sort_by_key(|(text, _)| text.to_string());
-    // The client's node also logs a denial if an acknowledgment is on its way when the policy changes.
-    all.dedup_by(|one, other| one == other && one.0[2] == "denied");
-    // A reset deletes an entry that has seen no other reply. The sleeve delivers segments one by one and with a delay, so timing
-    // decides whether the segments that follow get records of their own.
-    let is_only_reset = |(text, [_, received]): &(Value, [Option<u64>; 2])| {
-        text[0] == "tcp" && text[4] == "sleeve" && received.is_some_and(|bytes| RESET_SIZES.contains(&bytes))
-    };
-    all.dedup_by(|one, other| one.0 == other.0 && is_only_reset(one) && is_only_reset(other));
     all
 }
 

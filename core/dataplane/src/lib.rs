@@ -24,6 +24,7 @@ pub mod nftables;
 mod ownership;
 pub mod plain;
 pub mod policy;
+mod querier;
 mod reason;
 pub mod reserved;
 mod route;

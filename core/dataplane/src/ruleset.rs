@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::nftables::{Table, TableFamily};
-use crate::{DockerHost, antispoof, host_ports, masquerade, plain, services};
+use crate::{DockerHost, antispoof, host_ports, masquerade, plain, querier, services};
 
 /// The chains and sets of Tartan's nftables tables, except the policy table, as one kernel object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -78,7 +78,9 @@ impl Ruleset {
         inet.chains.extend(self.refuses_plain.then(|| plain::chains(parts.masquerade)).into_iter().flatten());
         inet.chains.extend(docker.into_iter().flat_map(DockerHost::chains));
         inet.sets.extend(masquerade::sets().chain(host_ports::sets()).chain(plain::sets()));
-        let main = [antispoof::bridge(parts), antispoof::arp(), inet].map(antispoof::with_counters);
+        let mut bridge = antispoof::bridge(parts);
+        bridge.chains.push(querier::chain());
+        let main = [bridge, antispoof::arp(), inet].map(antispoof::with_counters);
         let mut features = self.features.to_vec();
         if let Some((table, docker)) = features.iter_mut().find(|it| it.id == services::TABLE).zip(docker) {
             table.chains.extend(docker.service_chains(services::translated()));

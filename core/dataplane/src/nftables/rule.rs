@@ -18,6 +18,7 @@ pub(crate) const MULTICAST: &[u8] = &[2];
 pub(crate) const TCP: &[u8] = &[6];
 pub(crate) const UDP: &[u8] = &[17];
 pub(crate) const ICMPV6: &[u8] = &[58];
+pub(crate) const IGMP: &[u8] = &[2];
 
 pub const ACCEPT: Statement = Statement::Verdict(Verdict::Accept);
 pub const DROP: Statement = Statement::Verdict(Verdict::Drop);

@@ -99,6 +99,32 @@ fn a_broadcast_reaches_every_pod_once() {
     }
 }
 
+/// A bridge that receives another bridge's membership query sends none for 255 s. If two queries cross, nobody sends any.
+#[test]
+fn each_bridge_queries_only_its_own_pods() {
+    const QUERIES: [&str; 2] = ["igmp query", "multicast listener query"];
+    let lab = mesh(2, &["--pods", "1", "--family", "dual", "--set", "encryption=off"]);
+    assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
+    if !has_snooping(&lab) {
+        return println!("SKIPPED: this kernel lacks CONFIG_BRIDGE_IGMP_SNOOPING");
+    }
+    let tunnel = Capture::start(&lab.netns_name("n1"), &["-T", "vxlan", "udp port 8472"]);
+    // A bridge queries a new port every 5 s, and an old one only every 125 s.
+    let pods = [("new1", "n1"), ("new2", "n2")].map(|(pod, node)| {
+        lab.lab(&["pod", "add", pod, "--node", node]).ok();
+        Capture::start(&lab.netns_name(&format!("default_{pod}")), &["multicast"])
+    });
+    wait_until("both pods are queried in both families", MEMBERSHIP_TIMEOUT, || {
+        pods.iter().all(|pod| QUERIES.iter().all(|query| pod.text().contains(query)))
+    });
+    // A multicast router in a pod needs the reports of all nodes' pods.
+    let reports = || tunnel.text().matches("multicast listener report").count();
+    let before = reports();
+    wait_until("a membership report crosses the tunnel", MEMBERSHIP_TIMEOUT, || reports() > before);
+    let crossed = tunnel.text();
+    assert!(!QUERIES.iter().any(|query| crossed.contains(query)), "a query crossed the tunnel:\n{crossed}");
+}
+
 /// All nodes join the same IPv6 multicast group for neighbor discovery. A node does not announce its membership to the
 /// bridge if it hears another node announce that group first.
 #[test]
@@ -155,10 +181,9 @@ impl NonMember {
     #[track_caller]
     fn add(lab: &Lab) -> NonMember {
         lab.lab(&["pod", "add", "deaf", "--node", "n2"]).ok();
-        let bridge = lab.on_node("n2", &["ip", "-d", "link", "show", "dev", "tartan0"]);
         let filter = format!("udp and dst host {GROUP}");
         let listen = || Capture::start(&lab.netns_name("default_deaf"), &[filter.as_str()]);
-        NonMember { capture: bridge.contains("mcast_querier ").then(listen) }
+        NonMember { capture: has_snooping(lab).then(listen) }
     }
 
     /// Returns the length of the capture's output, which grows with each packet.
@@ -187,6 +212,11 @@ fn assert_each_receives_once(lab: &Lab, ears: &[Receiver], deaf: &NonMember, sor
         assert_delivered_once(&mouth, to, ears);
         assert_eq!(deaf.heard(), before, "a pod outside the group received packets for {to}");
     }
+}
+
+/// Returns true if the kernel's bridges track the members of multicast groups.
+fn has_snooping(lab: &Lab) -> bool {
+    lab.on_node("n2", &["ip", "-d", "link", "show", "dev", "tartan0"]).contains("mcast_querier ")
 }
 
 /// Opens the socket from which pod `p1` sends.

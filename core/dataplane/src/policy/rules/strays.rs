@@ -15,7 +15,8 @@ use super::shared::{
 use crate::TUNNEL_TAG;
 use crate::nftables::CtState::{Invalid, Related, Untracked};
 use crate::nftables::{
-    ACCEPT, Chain, CtDirection, Field, KeyType, RETURN, Rule, Set, Statement, goto, is, is_family, is_not,
+    ACCEPT, Chain, CtDirection, Field, IGMP, KeyType, RETURN, Rule, Set, Statement, goto, is, is_family,
+    is_not,
 };
 use crate::policy::Direction;
 use crate::reserved::mark::STRAY;
@@ -28,7 +29,6 @@ pub const BY_RECEIVER: usize = 2;
 const ENTRY: &str = "stray";
 const UNTRACKED_CHAIN: &str = "stray_untracked";
 const UNICAST: &[u8] = &[0];
-const IGMP: &[u8] = &[2];
 /// The field in which the bridge stores a tag that identifies the receiving pod.
 const TAG: [Field; 1] = [Field::Priority];
 

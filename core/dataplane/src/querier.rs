@@ -1,8 +1,8 @@
 //! Keeps each bridge's multicast membership queries (IGMP and MLD) on its own node.
 //!
-//! In a layer 2 segment that spans nodes, all bridges query from the same address, so they cannot elect one querier. A
-//! bridge that receives another's query sends none for 255 s (net/bridge/br_multicast.c, `br_multicast_select_querier`).
-//! If two queries crossed in a tunnel, no bridge would query, and pods whose reports were lost would get no multicast.
+//! In a layer 2 segment that spans nodes, all bridges query from the same address. Each therefore yields to any other: after
+//! receiving a query, it sends none for 255 s (net/bridge/br_multicast.c, `br_multicast_select_querier`). If two queries
+//! crossed in a tunnel, no bridge would query, and pods whose reports were lost would get no multicast.
 
 use tartan_model::Family::{Ipv4, Ipv6};
 
@@ -13,8 +13,11 @@ use crate::reserved::priority::GUARDS;
 /// The ICMPv6 type of an MLD query (RFC 2710, section 3.1).
 const MLD_QUERY: &[u8] = &[130];
 
-/// Returns the chain of the `bridge` table that drops this node's queries on tunnel ports. Queries from pods and all
-/// membership reports still reach the other nodes.
+/// Returns the chain of the `bridge` table that drops this node's queries on tunnel ports. The queries and reports of pods
+/// still reach the other nodes.
+///
+/// The chain is not one of the optional [`Parts`](crate::Parts), because it must also exist while those are unknown. A single
+/// leaked query would silence the other nodes.
 pub(crate) fn chain() -> Chain {
     let rules = vec![
         vec![is_not(Field::Oifname, DEVICES), ACCEPT],

@@ -31,6 +31,9 @@ const VXLAN_TTL: u8 = 64;
 /// the second query would come only after 31 s (net/bridge/br_multicast.c, `br_multicast_send_query`).
 const STARTUP_QUERY_INTERVAL: u64 = 500;
 const STARTUP_QUERIES: u32 = 7;
+/// How long a bridge remembers a multicast group's member, in hundredths of a second. If a querier in a pod stops, the
+/// bridge takes over after 255 s, and members answer up to 10 s later. The default of 260 s would interrupt their traffic.
+const MEMBERSHIP_INTERVAL: u64 = 30_000;
 const NUD_PERMANENT_NOARP: u16 = 0x80 | 0x40;
 /// The all-zeros MAC address, whose VXLAN FDB entries receive broadcast, multicast and unknown unicast frames.
 const FLOOD_MAC: Mac = Mac::from_bytes([0; 6]);
@@ -137,7 +140,7 @@ fn set_port_options(mut link: LinkMessage, to: &Link, changes_segment: bool) -> 
 /// In a segment, the node itself receives all multicast. Otherwise it could miss its pods' neighbor solicitations: all nodes
 /// join the same IPv6 multicast group for these, and a node does not announce its membership to the bridge if it hears
 /// another node announce that group first (RFC 2710, section 4).
-fn bridge_options(link: &Link) -> [InfoBridge; 6] {
+fn bridge_options(link: &Link) -> [InfoBridge; 7] {
     let on = link.hairpin_nat;
     let router =
         if link.in_segment { BridgeMulticastRouterType::Permanent } else { BridgeMulticastRouterType::Auto };
@@ -148,6 +151,7 @@ fn bridge_options(link: &Link) -> [InfoBridge; 6] {
         InfoBridge::MulticastRouter(router),
         InfoBridge::MulticastStartupQueryInterval(STARTUP_QUERY_INTERVAL),
         InfoBridge::MulticastStartupQueryCount(STARTUP_QUERIES),
+        InfoBridge::MulticastMembershipInterval(MEMBERSHIP_INTERVAL),
     ]
 }
 

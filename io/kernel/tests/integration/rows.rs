@@ -114,7 +114,11 @@ fn layer2_segment_rows_round_trip() {
     assert!(shown.contains("02:00:00:00:01:02 dev tartan.2 master tartan0 static"), "{shown}");
     // A kernel without CONFIG_BRIDGE_IGMP_SNOOPING reports none of the multicast options.
     let shown = run_in_netns(&node, &["ip", "-d", "link", "show", "dev", "tartan0"]);
-    let queries = ["mcast_startup_query_count 7 ", "mcast_startup_query_interval 500 "];
+    let queries = [
+        "mcast_startup_query_count 7 ",
+        "mcast_startup_query_interval 500 ",
+        "mcast_membership_interval 30000 ",
+    ];
     let has_query_settings = queries.iter().all(|setting| shown.contains(setting));
     assert!(has_query_settings || !shown.contains("mcast_querier "), "{shown}");
 

@@ -1,6 +1,7 @@
 //! Tests of one Ethernet segment that spans all nodes.
 
 use std::io;
+use std::iter;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -22,6 +23,8 @@ const PORT: u16 = 4747;
 /// A multicast group from the administratively scoped range (RFC 2365).
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 47, 47);
 const DATAGRAMS: u8 = 20;
+/// The number in datagrams that only test whether the bridges know a group's members.
+const PROBE: u8 = 0;
 /// Maximum time from starting the lab until all pods reach each other.
 const MAX_STARTUP_TIME: Duration = Duration::from_secs(10);
 
@@ -154,14 +157,20 @@ impl Receiver {
         Receiver { pod, socket: inside(&lab.netns(&format!("default_{pod}")), listen).unwrap() }
     }
 
-    /// Returns the sorted numbers received since the last call. Waits until at least `least` have arrived and no more follow.
+    /// Returns true if a datagram has arrived since the last call.
+    fn has_heard(&self) -> bool {
+        iter::from_fn(|| self.socket.recv(&mut [0]).ok()).count() > 0
+    }
+
+    /// Returns the sorted numbers received since the last call, without late probes. Waits until at least `least` have arrived
+    /// and no more follow.
     fn heard(&self, least: usize) -> Vec<u8> {
         let end = Instant::now() + WAIT_TIMEOUT;
         let mut number = [0];
         let mut heard = Vec::new();
         loop {
             if self.socket.recv(&mut number).is_ok() {
-                heard.push(number[0]);
+                heard.extend(number.into_iter().filter(|number| *number != PROBE));
             } else if heard.len() >= least || Instant::now() >= end {
                 heard.sort_unstable();
                 return heard;
@@ -204,8 +213,8 @@ fn assert_each_receives_once(lab: &Lab, ears: &[Receiver], deaf: &NonMember, sor
         // Wait until the bridges have learned the group's members.
         wait_until("only the intended pods receive the datagram", MEMBERSHIP_TIMEOUT, || {
             let before = deaf.heard();
-            send_number(&mouth, to, 0);
-            let hearing = ears.iter().filter(|ear| !ear.heard(0).is_empty()).count();
+            send_number(&mouth, to, PROBE);
+            let hearing = ears.iter().filter(|ear| ear.has_heard()).count();
             hearing == ears.len() && deaf.heard() == before
         });
         let before = deaf.heard();

@@ -1,10 +1,11 @@
 //! Meshes with many agents and many objects.
 
 use std::fs;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use tartan_scenarios::policies::only_from;
-use tartan_scenarios::{Lab, figures};
+use tartan_scenarios::{Lab, figures, wait_until};
 
 use crate::row;
 
@@ -14,9 +15,15 @@ fn thirty_agents_join_at_once() {
     let start = Instant::now();
     // `lab up` starts all agents before it waits for the first one.
     let lab = Lab::up("t-soak", &["--preset", "weave", "--nodes", "30", "--pods", "1"]);
-    assert!(lab.full_within(Duration::from_secs(60)).is_some());
-    let took = format!("{:.0} s", start.elapsed().as_secs_f64());
+    // Traffic makes the agents probe all 870 paths more often. That overloads two cores while the agents are still starting.
+    let cpu = || (1..=30).map(|node| figures::cpu(lab.agent(&format!("n{node}")))).sum::<Duration>();
+    wait_until("all agents together use less than one core", Duration::from_secs(60), || {
+        let before = cpu();
+        thread::sleep(Duration::from_secs(1));
+        cpu() - before < Duration::from_secs(1)
+    });
     lab.assert_full(30, &[]);
+    let took = format!("{:.0} s", start.elapsed().as_secs_f64());
     row("30 agents join a mesh at once: full matrix after", &took, "a full matrix", start);
 }
 

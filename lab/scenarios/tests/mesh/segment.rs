@@ -102,7 +102,8 @@ fn a_broadcast_reaches_every_pod_once() {
     }
 }
 
-/// A bridge that receives another bridge's membership query sends none for 255 s. If two queries cross, nobody sends any.
+/// Multicast membership queries (IGMP and MLD) must not cross a tunnel. A Linux bridge stops sending queries for 255 s after it
+/// receives one from another bridge, so two bridges that query at the same time would both stop.
 #[test]
 fn each_bridge_queries_only_its_own_pods() {
     const QUERIES: [&str; 2] = ["igmp query", "multicast listener query"];

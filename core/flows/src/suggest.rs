@@ -1,6 +1,7 @@
 //! Generates NetworkPolicies that allow observed connections. Pods are selected by label and external servers by DNS name. Only
 //! the remaining peers are listed by address.
 
+mod calico;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +77,7 @@ pub struct Policy {
     selector: Labels,
     /// The rules of each restricted direction, by the name of their peer.
     rules: BTreeMap<Side, BTreeMap<String, Rule>>,
-    /// The servers that are allowed by DNS name, grouped by protocol and port. They need a separate Calico NetworkPolicy.
+    /// The servers that are allowed by DNS name, grouped by protocol and port.
     names: BTreeMap<(u8, u16), BTreeSet<DomainName>>,
 }
 
@@ -88,14 +89,26 @@ impl Policy {
 
     /// Returns the policy as YAML documents. `api_version` is the API version to use for Calico objects.
     pub fn to_yaml(&self, api_version: &str) -> String {
-        yaml::names_document(self, api_version, "NetworkPolicy")
-            + &yaml::document(self, "networking.k8s.io/v1", "NetworkPolicy")
+        self.documents([api_version, "NetworkPolicy"], ["networking.k8s.io/v1", "NetworkPolicy"])
     }
 
     /// Returns the policy as a staged policy of this API version.
     pub fn to_staged_yaml(&self, api_version: &str) -> String {
-        yaml::names_document(self, api_version, "StagedNetworkPolicy")
-            + &yaml::document(self, api_version, "StagedKubernetesNetworkPolicy")
+        self.documents([api_version, "StagedNetworkPolicy"], [api_version, "StagedKubernetesNetworkPolicy"])
+    }
+
+    /// Formats the policy with these API versions and kinds.
+    ///
+    /// Rules by DNS name need a Calico policy, which then gets all egress rules. If two policies shared them, the first to reach a
+    /// node would isolate the pod, and deny the other's traffic until that one arrives. The Calico policy comes first, because the
+    /// Kubernetes policy may replace one that has the egress rules.
+    fn documents(&self, calico_type: [&str; 2], kubernetes_type: [&str; 2]) -> String {
+        let mut rest = self.clone();
+        let egress = self.has_names().then(|| {
+            calico::egress_document(self, &rest.rules.remove(&Side::Egress).unwrap_or_default(), calico_type)
+        });
+        let rest = (!rest.rules.is_empty()).then(|| yaml::document(&rest, kubernetes_type));
+        Vec::from_iter(egress.into_iter().chain(rest)).join("---\n")
     }
 
     fn rule(&mut self, side: Side, name: String) -> &mut Rule {

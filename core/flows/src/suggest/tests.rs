@@ -144,3 +144,108 @@ fn similar_workloads_get_different_policy_names() {
     let names = ["my-app", "My_App", "my.app"].map(object_name);
     assert_eq!((names[0].as_str(), BTreeSet::from_iter(&names).len()), ("my-app", 3));
 }
+
+/// Returns an edge from `db` to the outside server with this name and address.
+fn to_outside(name: Option<&str>, address: &str, port: u16) -> Edge {
+    let destination = Party { name: name.map(|name| name.parse().unwrap()), ..Party::default() };
+    let edge = edge(port);
+    Edge {
+        source: edge.destination.clone(),
+        destination,
+        addresses: [address.parse().unwrap()].into(),
+        ..edge
+    }
+}
+
+#[test]
+fn all_egress_of_a_workload_with_dns_names_is_in_one_policy() {
+    let to_pod = |namespace: &str, port| {
+        let edge = edge(port);
+        let destination = Party { namespace: Some(namespace.into()), ..edge.source.clone() };
+        Edge { source: edge.destination.clone(), destination, ..edge }
+    };
+    let edges = [
+        to_outside(Some("api.example"), "192.0.2.1", 443),
+        to_outside(None, "192.0.2.2", 25),
+        to_outside(None, "2001:db8::2", 25),
+        Edge { has_more_addresses: true, ..to_outside(None, "192.0.2.3", 80) },
+        to_pod("ops", 53),
+        to_pod("shop", 8080),
+        to_pod("shop", 8081),
+    ];
+    let expected = r#"apiVersion: projectcalico.org/v3
+kind: NetworkPolicy
+metadata:
+  name: db-observed-names
+  namespace: shop
+spec:
+  order: 1000
+  selector: 'app == "db"'
+  types: [Egress]
+  egress:
+    - action: Allow
+      protocol: TCP
+      destination:
+        ports: [443]
+        domains:
+          - api.example
+    # ops/web
+    - action: Allow
+      protocol: TCP
+      destination:
+        ports: [53]
+        namespaceSelector: 'kubernetes.io/metadata.name == "ops"'
+        selector: 'app == "web" && projectcalico.org/orchestrator == "k8s"'
+    - action: Allow
+      protocol: UDP
+      destination:
+        ports: [53]
+        namespaceSelector: 'kubernetes.io/metadata.name == "ops"'
+        selector: 'app == "web" && projectcalico.org/orchestrator == "k8s"'
+    # outside, tcp port 25
+    - action: Allow
+      protocol: TCP
+      destination:
+        ports: [25]
+        nets: ["192.0.2.2/32"]
+    - action: Allow
+      protocol: TCP
+      destination:
+        ports: [25]
+        nets: ["2001:db8::2/128"]
+    # outside, tcp port 80
+    - action: Allow
+      protocol: TCP
+      destination:
+        ports: [80]
+        nets: ["0.0.0.0/0"]
+        notNets: ["10.0.0.0/16"]
+    # shop/web
+    - action: Allow
+      protocol: TCP
+      destination:
+        ports: ["8080:8081"]
+        selector: 'app == "web" && projectcalico.org/orchestrator == "k8s"'
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: db-observed
+  namespace: shop
+spec:
+  podSelector:
+    matchLabels: {app: db}
+  policyTypes: [Ingress]
+  ingress: []
+"#;
+    let cluster = Cluster { pools: vec!["10.0.0.0/16".parse().unwrap()], ..Cluster::default() };
+    assert_eq!(policies(&cluster, &edges).0, expected);
+}
+
+#[test]
+fn a_single_rule_by_dns_name_needs_no_kubernetes_policy() {
+    let (cluster, edge) = (Cluster::default(), to_outside(Some("api.example"), "192.0.2.1", 443));
+    let policy = Suggester::new(&cluster, Options::default()).allow(&edge, Side::Egress).unwrap();
+    let text = policy.to_staged_yaml(CALICO);
+    assert!(text.contains("kind: StagedNetworkPolicy") && text.ends_with("- api.example\n"), "{text}");
+}

@@ -10,21 +10,17 @@ use super::{Labels, Peer, Policy, Rule};
 /// Plain words that YAML 1.1 does not read as text (yaml.org/type).
 const KEYWORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
 
-pub(super) fn document(policy: &Policy, api_version: &str, kind: &str) -> String {
+/// Returns a Kubernetes NetworkPolicy, or its staged form, with this API version and kind.
+pub(super) fn document(policy: &Policy, object_type: [&str; 2]) -> String {
     let types: Vec<&str> = policy.rules.keys().map(|side| words(*side).0).collect();
-    let mut lines = vec![
-        format!("apiVersion: {api_version}"),
-        format!("kind: {kind}"),
-        "metadata:".into(),
-        format!("  name: {}", scalar(&policy.name)),
-        format!("  namespace: {}", scalar(&policy.namespace)),
-        "spec:".into(),
+    let mut lines = header(object_type, &policy.name, &policy.namespace);
+    lines.extend([
         match policy.selector.is_empty() {
             true => "  podSelector: {}".into(),
             false => format!("  podSelector:\n    matchLabels: {}", mapping(&policy.selector)),
         },
         format!("  policyTypes: [{}]", types.join(", ")),
-    ];
+    ]);
     for (side, rules) in &policy.rules {
         let (_, list, peers) = words(*side);
         lines.push(format!("  {list}:{}", if rules.is_empty() { " []" } else { "" }));
@@ -38,30 +34,16 @@ pub(super) fn document(policy: &Policy, api_version: &str, kind: &str) -> String
     lines.join("\n") + "\n"
 }
 
-/// Returns the Calico policy with the rules by DNS name and a document separator, or nothing if there are no such rules.
-pub(super) fn names_document(policy: &Policy, api_version: &str, kind: &str) -> String {
-    if !policy.has_names() {
-        return String::new();
-    }
-    let selector: Vec<String> =
-        policy.selector.iter().map(|(key, value)| format!("{key} == \"{value}\"")).collect();
-    let mut lines = vec![
+/// Returns the lines of a document up to its `spec`.
+pub(super) fn header([api_version, kind]: [&str; 2], name: &str, namespace: &str) -> Vec<String> {
+    vec![
         format!("apiVersion: {api_version}"),
         format!("kind: {kind}"),
         "metadata:".into(),
-        format!("  name: {}", scalar(&format!("{}-names", policy.name))),
-        format!("  namespace: {}", scalar(&policy.namespace)),
+        format!("  name: {}", scalar(name)),
+        format!("  namespace: {}", scalar(namespace)),
         "spec:".into(),
-        format!("  selector: {}", scalar(&selector.join(" && "))),
-        "  types: [Egress]".into(),
-        "  egress:".into(),
-    ];
-    for ((protocol, port), names) in &policy.names {
-        let protocol = ProtocolNumber(*protocol).word().to_uppercase();
-        lines.push(format!("    - action: Allow\n      protocol: {protocol}\n      destination:\n        ports: [{port}]\n        domains:"));
-        lines.extend(names.iter().map(|name| format!("          - {}", scalar(name.as_str()))));
-    }
-    lines.join("\n") + "\n---\n"
+    ]
 }
 
 /// Returns a direction's policy type, the key of its rules, and the key of a rule's peers.
@@ -109,7 +91,7 @@ fn rule_lines(rule: &Rule, own_namespace: &str) -> Vec<String> {
 }
 
 /// Joins consecutive ports of one protocol.
-fn port_ranges(ports: &BTreeSet<(u8, u16)>) -> Vec<(u8, u16, u16)> {
+pub(super) fn port_ranges(ports: &BTreeSet<(u8, u16)>) -> Vec<(u8, u16, u16)> {
     let mut ranges: Vec<(u8, u16, u16)> = Vec::new();
     for &(protocol, port) in ports {
         match ranges.last_mut() {
@@ -126,7 +108,7 @@ fn mapping(labels: &Labels) -> String {
     format!("{{{}}}", pairs.join(", "))
 }
 
-fn scalar(text: &str) -> String {
+pub(super) fn scalar(text: &str) -> String {
     let is_plain = text.starts_with(|c: char| c.is_ascii_alphabetic())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
         && !KEYWORDS.contains(&text.to_ascii_lowercase().as_str());

@@ -1,6 +1,7 @@
 //! Tests the migration of the demo cluster from no policies to default deny.
 
-use std::net::{SocketAddr, TcpStream};
+use std::io::Read;
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -63,6 +64,24 @@ fn plan(lab: &Lab, policies: &str, flags: &[&str]) -> Run {
     lab.verb("n1", &[&["plan", "-f", file.to_str().unwrap()], flags].concat())
 }
 
+/// Runs `change` while the gateway keeps calling a server that needs a rule by DNS name, and one that needs a rule by label.
+fn with_busy_gateway(lab: &Lab, change: impl FnOnce() + Send) {
+    let bank = SocketAddr::from(([192, 0, 2, 2], 443));
+    let ledger = SocketAddr::new(lab.addresses("payments/ledger-1")[0], 9000);
+    std::thread::scope(|scope| {
+        let change = scope.spawn(change);
+        inside(&lab.netns("payments_gateway-1"), || {
+            for server in [bank, ledger].iter().cycle().take_while(|_| !change.is_finished()) {
+                let mut stream = TcpStream::connect_timeout(server, TIMEOUT).unwrap();
+                stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+                stream.shutdown(Shutdown::Write).unwrap();
+                stream.read_to_end(&mut Vec::new()).unwrap();
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        });
+    });
+}
+
 #[track_caller]
 fn assert_names_first(run: &Run, pair: [&str; 2]) {
     let has_pair = |line: &str| line.split_whitespace().take(2).eq(pair);
@@ -83,6 +102,11 @@ fn planted_mistakes_are_found_in_observed_traffic() {
         "{correct:?}"
     );
     assert!(plan(&lab, &policies, &[]).ok().stdout.starts_with("connections that would be denied"));
+    // Nodes get policies one at a time, so each of the gateway's two policies must be safe without the other.
+    let of_gateway =
+        Vec::from_iter(policies.split("---\n").filter(|it| it.contains("name: gateway-observed")));
+    let codes = of_gateway.iter().map(|policy| plan(&lab, policy, &["--check-observed"]).code);
+    assert_eq!(Vec::from_iter(codes), [0, 0], "{of_gateway:?}");
     let job_rule = policies.split("    # ").find(|rule| rule.starts_with("shop/backup\n")).unwrap();
     for (policy, old, new, pair) in [
         ("redis-observed", "6379", "6397", ["shop/cart", "platform/redis"]),
@@ -122,7 +146,9 @@ fn the_shop_reaches_default_deny_without_a_failed_connection() {
 
     apply(&lab, &staged);
     assert!(!tartan(&lab, &["denied", "--staged"]).ok().stdout.contains("observed traffic"));
-    assert!(tartan(&lab, &["policy", "promote"]).ok().stdout.ends_with("shop/default-deny enforced\n"));
+    with_busy_gateway(&lab, || {
+        assert!(tartan(&lab, &["policy", "promote"]).ok().stdout.ends_with("shop/default-deny enforced\n"));
+    });
     assert_eq!(tartan(&lab, &["get", "sknp", "-o", "json"]).json(), json!([]));
     // A connection is reported as unanswered only after three seconds.
     std::thread::sleep(Duration::from_secs(4));

@@ -16,10 +16,11 @@ use crate::client::target::Shared;
 use crate::commands::flows::{Breakage, cut_host_connections};
 use crate::output::{say, table};
 
-/// Each staged kind, with the kind that enforces it.
+/// Each staged kind, with the kind that enforces it, in the order in which they are written. A suggested Calico policy can take
+/// over the egress rules of a Kubernetes policy, so it must come before that policy loses them.
 const KINDS: [(PolicyObjectKind, ObjectKind); 3] = [
-    (PolicyObjectKind::StagedKubernetesNetworkPolicy, ObjectKind::NetworkPolicy),
     (PolicyObjectKind::StagedNetworkPolicy, ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy)),
+    (PolicyObjectKind::StagedKubernetesNetworkPolicy, ObjectKind::NetworkPolicy),
     (PolicyObjectKind::StagedGlobalNetworkPolicy, ObjectKind::Policy(PolicyObjectKind::GlobalNetworkPolicy)),
 ];
 

@@ -85,6 +85,14 @@ impl Edge {
         self.verdict == Verdict::Allow && !self.is_incidental && (self.is_answered || !is_tcp)
     }
 
+    /// For DNS lookups over UDP, returns the TCP connections that a large answer would cause (RFC 7766).
+    pub fn dns_retry(&self) -> Option<Edge> {
+        let is_udp = ProtocolNumber(self.latest.protocol) == ProtocolNumber::UDP;
+        let latest = ConnectionKey { protocol: ProtocolNumber::TCP.0, ..self.latest };
+        (is_udp && self.latest.server.port() == DNS_PORT && self.is_needed())
+            .then(|| Edge { latest, ..self.clone() })
+    }
+
     /// Returns false for UDP to a server that has never replied. That is normal for protocols such as syslog.
     pub fn expects_replies(&self) -> bool {
         ProtocolNumber(self.latest.protocol) == ProtocolNumber::TCP

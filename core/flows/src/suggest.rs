@@ -23,10 +23,12 @@ type Labels = BTreeMap<String, String>;
 const QUALIFYING_LABELS: [&str; 4] =
     [COMPOSE_PROJECT, "app.kubernetes.io/instance", "app.kubernetes.io/component", "component"];
 
+/// The end of the name of each suggested Calico policy.
+pub const CALICO_SUFFIX: &str = "-names";
 /// Maximum length of a label's value.
 const MAX_LABEL_VALUE: usize = 63;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
+const TCP: u8 = ProtocolNumber::TCP.0;
+const UDP: u8 = ProtocolNumber::UDP.0;
 
 /// A workload's namespace and name.
 pub type WorkloadName = (String, String);
@@ -85,6 +87,15 @@ impl Policy {
     /// Returns true if the policy has rules by DNS name.
     pub fn has_names(&self) -> bool {
         !self.names.is_empty()
+    }
+
+    pub fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    /// Returns the name of the Calico policy that is needed for rules by DNS name.
+    pub fn calico_name(&self) -> String {
+        format!("{}{CALICO_SUFFIX}", self.name)
     }
 
     /// Returns the policy as YAML documents. `api_version` is the API version to use for Calico objects.

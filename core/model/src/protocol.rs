@@ -29,6 +29,8 @@ impl FromStr for ProtocolNumber {
 impl ProtocolNumber {
     /// The Transmission Control Protocol.
     pub const TCP: ProtocolNumber = ProtocolNumber(6);
+    /// The User Datagram Protocol.
+    pub const UDP: ProtocolNumber = ProtocolNumber(17);
 
     /// Returns the name of the protocol, or its number if it has no name here.
     pub fn word(self) -> String {

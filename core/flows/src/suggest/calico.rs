@@ -7,8 +7,6 @@ use tartan_model::{Cidr, Family, ProtocolNumber};
 use super::yaml::{header, port_ranges, scalar};
 use super::{Labels, Peer, Policy, Rule};
 
-/// The order at which Kubernetes NetworkPolicies are evaluated.
-const ORDER: u32 = 1000;
 /// Matches all pods. Without this term, a peer's selector would also match network sets.
 const IS_POD: &str = r#"projectcalico.org/orchestrator == "k8s""#;
 
@@ -18,10 +16,8 @@ pub(super) fn egress_document(
     rules: &BTreeMap<String, Rule>,
     object_type: [&str; 2],
 ) -> String {
-    // The suffix is part of the object's identity: a new suggestion must replace an earlier one.
-    let mut lines = header(object_type, &format!("{}-names", policy.name), &policy.namespace);
+    let mut lines = header(object_type, &policy.calico_name(), &policy.namespace);
     lines.extend([
-        format!("  order: {ORDER}"),
         format!("  selector: {}", selector(&policy.selector, None)),
         "  types: [Egress]".into(),
         "  egress:".into(),

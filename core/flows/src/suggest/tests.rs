@@ -179,7 +179,6 @@ metadata:
   name: db-observed-names
   namespace: shop
 spec:
-  order: 1000
   selector: 'app == "db"'
   types: [Egress]
   egress:

@@ -80,6 +80,18 @@ fn suggested_policies_keep_observed_connections_and_deny_others() {
     assert_eq!(reaches("shop_shopper-1", "shop/cart-1", 7070), [false; 2], "another server");
     assert_eq!(reaches("shop_frontend-1", "shop/cart-1", 80), [false; 2], "another port");
     assert_eq!(reaches("shop_frontend-1", "shop/cart-1", 7070), [true; 2]);
+    // The gateway's rule for DNS over TCP has matched no connection, but large answers need it.
+    let unused = tartan(&lab, &["policy", "lint", "--unused"]).stdout;
+    assert!(unused.contains("redis") && !unused.contains("gateway-observed-names"), "{unused}");
+
+    // A Calico policy of a workload that uses no DNS names is left over from an earlier suggestion.
+    let earlier = suggestion.stdout.split("---\n").find(|it| it.contains("gateway-observed-names")).unwrap();
+    apply(&lab, &earlier.replace("gateway", "ledger"));
+    let again = tartan(&lab, &["policy", "suggest", "-n", "payments"]).ok().stderr;
+    assert!(
+        again.contains("payments/ledger-observed-names still allows") && !again.contains("gateway"),
+        "{again}"
+    );
 }
 
 #[test]

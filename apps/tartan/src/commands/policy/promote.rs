@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use tartan_api::rpc::Request;
 use tartan_api::verb::Applied;
+use tartan_flows::suggest::CALICO_SUFFIX;
 use tartan_objects::object::{self, Object, ObjectKind, PolicyObjectKind};
 
 use crate::args::PromoteArgs;
@@ -16,11 +17,11 @@ use crate::client::target::Shared;
 use crate::commands::flows::{Breakage, cut_host_connections};
 use crate::output::{say, table};
 
-/// Each staged kind, with the kind that enforces it, in the order in which they are written. A suggested Calico policy can take
-/// over the egress rules of a Kubernetes policy, so it must come before that policy loses them.
+const CALICO_POLICY: ObjectKind = ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy);
+/// Each staged kind, with the kind that enforces it.
 const KINDS: [(PolicyObjectKind, ObjectKind); 3] = [
-    (PolicyObjectKind::StagedNetworkPolicy, ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy)),
     (PolicyObjectKind::StagedKubernetesNetworkPolicy, ObjectKind::NetworkPolicy),
+    (PolicyObjectKind::StagedNetworkPolicy, CALICO_POLICY),
     (PolicyObjectKind::StagedGlobalNetworkPolicy, ObjectKind::Policy(PolicyObjectKind::GlobalNetworkPolicy)),
 ];
 
@@ -40,7 +41,7 @@ pub(super) fn api_version(shared: &Shared, kind: PolicyObjectKind) -> &'static s
     let Some(kubectl) = &shared.cluster else { return API_VERSIONS[0] };
     let served = API_VERSIONS.into_iter().find(|version| matches!(list(kubectl, kind, version), Ok(Some(_))));
     served.unwrap_or_else(|| {
-        say(format_args!("warning: the cluster lacks Calico's {}; run: tartan manifest --calico-crds | kubectl create -f -", kind.name()));
+        say(format_args!("warning: the cluster lacks Calico's {}, which these policies need; first run: tartan manifest --calico-crds | kubectl create -f -", kind.name()));
         API_VERSIONS[0]
     })
 }
@@ -66,7 +67,10 @@ type Document = (ObjectKind, Value);
 /// The writes that promote staged policies.
 #[derive(Default)]
 struct Promotion {
-    /// Policies that select specific pods. They are written first, so that no pod is isolated before its traffic is allowed.
+    /// The Calico policies of `policy suggest`, each with all egress rules of a workload. They are written first and separately,
+    /// because a later policy may isolate the workload or remove its former egress rules.
+    suggested_egress: Vec<Document>,
+    /// Other policies that select specific pods. They are written next, so that no pod is isolated before its traffic is allowed.
     specific: Vec<Document>,
     /// Policies that select all pods, such as a default deny.
     general: Vec<Document>,
@@ -84,13 +88,14 @@ pub(crate) fn run(shared: &Shared, args: &PromoteArgs) -> Result<ExitCode> {
     if promotion.staged.is_empty() {
         bail!("there are no staged policies; `tartan policy suggest --staged` writes some");
     }
-    let Promotion { specific, general, deleted, staged } = promotion;
-    let policies = [specific, general].concat();
+    let Promotion { suggested_egress, specific, general, deleted, staged } = promotion;
+    let batches = [suggested_egress, [specific, general].concat()];
+    let policies = batches.concat();
     if !args.force {
         check(shared, args, &policies)?;
     }
     let write = || {
-        store.apply(&policies)?;
+        batches.iter().try_for_each(|batch| store.apply(batch))?;
         [&deleted, &staged].into_iter().try_for_each(|policies| store.delete(policies))
     };
     write().context("the promotion is incomplete; run the command again")?;
@@ -141,8 +146,10 @@ impl Promotion {
                 let enforced = enforced(kind, &staged);
                 let is_general = text(&staged, "/spec/selector").is_none_or(|it| ["", "all()"].contains(&it))
                     && staged.pointer("/spec/podSelector").is_none_or(is_blank);
+                let is_suggested = kind == CALICO_POLICY && full_name(&staged).ends_with(CALICO_SUFFIX);
                 match text(&staged, "/spec/stagedAction").unwrap_or("Set") {
                     "Set" if is_general => promotion.general.push((kind, enforced)),
+                    "Set" if is_suggested => promotion.suggested_egress.push((kind, enforced)),
                     "Set" => promotion.specific.push((kind, enforced)),
                     "Delete" => promotion.deleted.push((kind, enforced)),
                     _ => continue,
@@ -183,6 +190,12 @@ fn full_name(policy: &Value) -> String {
     text(policy, "/metadata/namespace").map_or_else(|| name.into(), |namespace| format!("{namespace}/{name}"))
 }
 
+/// Returns the Calico NetworkPolicies that are enforced, each as `NAMESPACE/NAME`.
+pub(super) fn calico_policies(shared: &Shared, agent: &Agent) -> Result<Vec<String>> {
+    let store = shared.cluster.as_ref().map_or_else(|| Store::Agent(agent.clone()), Store::Kubernetes);
+    Ok(store.list(CALICO_POLICY)?.iter().map(full_name).collect())
+}
+
 impl Store<'_> {
     fn list(&self, kind: ObjectKind) -> Result<Vec<Value>> {
         match self {
@@ -199,7 +212,8 @@ impl Store<'_> {
         }
     }
 
-    /// Writes policies in this order, with one request, so that agents get them at nearly the same time.
+    /// Writes policies in this order, with one request, so that agents get them at nearly the same time. Outside Kubernetes,
+    /// also waits until all nodes enforce them.
     fn apply(&self, policies: &[Document]) -> Result<()> {
         match self {
             _ if policies.is_empty() => Ok(()),

@@ -14,7 +14,7 @@ use tartan_flows::suggest::{Options, Policy, Suggester, full_name, workload_of};
 use tartan_model::{Names, ProtocolNumber};
 use tartan_objects::object::{self, Object, PolicyObjectKind};
 
-use super::promote::{CALICO_VERSION, api_version};
+use super::promote::{CALICO_VERSION, api_version, calico_policies};
 use crate::args::SuggestArgs;
 use crate::client::target::Shared;
 use crate::commands::flows::{ClusterLog, CurrentPods};
@@ -61,6 +61,7 @@ pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
     log.warn_of_short_period();
     let Draft { suggester, needed, mut remarks, .. } = draft;
     remarks.extend(suggester.warnings().iter().map(|warning| format!("warning: {warning}")));
+    remarks.extend(outdated_policies(shared, &log, &policies));
     remarks.iter().rev().for_each(|remark| say(format_args!("{remark}")));
     let is_safe = if policies.is_empty() {
         say(format_args!(
@@ -71,6 +72,23 @@ pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
         check(&log, &pods, objects_of(&policies)?, &needed)?
     };
     log.require_all().map(|()| if is_safe { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Returns a warning for each Calico policy of an earlier suggestion that these policies do not replace, because its workload
+/// no longer uses DNS names.
+fn outdated_policies(shared: &Shared, log: &ClusterLog, policies: &[Policy]) -> Vec<String> {
+    let existing = match calico_policies(shared, log.agent()) {
+        Ok(existing) => existing,
+        Err(error) => return vec![format!("warning: cannot look for earlier suggestions: {error:#}")],
+    };
+    let unneeded = policies.iter().filter(|policy| !policy.has_names());
+    let names = unneeded.map(|policy| format!("{}/{}", policy.namespace(), policy.calico_name()));
+    let warn = |name| {
+        format!(
+            "warning: the Calico NetworkPolicy {name} still allows the egress of an earlier suggestion; delete it once these policies are enforced"
+        )
+    };
+    names.filter(|name| existing.contains(name)).map(warn).collect()
 }
 
 /// Working state while the suggested policies are being generated.

@@ -21,7 +21,8 @@ pub(crate) fn run(shared: &Shared, args: &UnusedArgs) -> Result<ExitCode> {
     // Evaluate each connection again, because policies may have changed since it began. Each external address is evaluated
     // separately, because different rules may allow different addresses. The rules recorded in the flow log also count as used:
     // they cover pods that no longer exist.
-    let edges: Vec<&Edge> = edges.iter().filter(|edge| !edge.is_incidental).collect();
+    let retries: Vec<Edge> = edges.iter().filter_map(Edge::dns_retry).collect();
+    let edges: Vec<&Edge> = edges.iter().chain(&retries).filter(|edge| !edge.is_incidental).collect();
     let (decisions, rules) = pods.evaluate(Vec::new(), &edges)?;
     let current = decisions.iter().flatten().flat_map(|decision| &decision.matched);
     let used: BTreeSet<&DirectedRule> = current.chain(edges.iter().flat_map(|edge| &edge.matched)).collect();

@@ -195,9 +195,9 @@ impl Session {
         match input {
             SessionInput::Connected(id) => {
                 (self.is_connecting, self.connect_at) = (false, None);
-                // If the peer's connection was faster, this one would only collide with it. The peer might also mistake it for
-                // a restart.
-                if self.state() >= State::OpenConfirm {
+                // If another connection was faster, this one would only collide with it. The peer might also mistake it for a
+                // restart.
+                if self.state() >= State::OpenConfirm || self.connections.values().any(|it| it.is_ours) {
                     self.outputs.push(SessionOutput::Close(id));
                 } else {
                     self.open(id, true, now);

@@ -123,6 +123,8 @@ struct Peer {
     /// The time at which the peer's stale paths are removed. Paths become stale when the peer restarts or begins a route
     /// refresh.
     stale_until: Option<Moment>,
+    /// The end of the restart time, counted from the last session in which the peer announced all its routes.
+    restart_ends_at: Option<Moment>,
     /// The address families for which the peer's End-of-RIB is still awaited.
     awaited: BTreeSet<Family>,
     /// True if End-of-RIB has yet to be sent to the peer. It makes the peer drop the routes that it kept across a restart.
@@ -304,11 +306,19 @@ impl Speaker {
     /// Clears the state of a session that has ended. The peer's routes are kept as stale for `keeps_routes`, or removed at once
     /// if it is `None`.
     fn end_session(&mut self, peer: &mut Peer, keeps_routes: Option<Duration>, now: Moment) {
-        peer.up = None;
+        let restart = peer.up.take().and_then(|(negotiated, _)| negotiated.restart);
         peer.advertised.clear();
         match keeps_routes {
             Some(time) => {
-                self.table.mark_stale(peer.id);
+                // A session may end again before the peer has announced its routes. RFC 4724 then removes the stale ones, whereas
+                // RFC 8538 keeps them until a timer expires.
+                let is_restarting = peer.restart_ends_at.is_some_and(|end| now < end);
+                if is_restarting && restart.is_some_and(|restart| restart.notification) {
+                    Family::ALL.into_iter().for_each(|family| self.table.expect_again(peer.id, family));
+                } else {
+                    self.table.mark_stale(peer.id);
+                    peer.restart_ends_at = Some(now + time);
+                }
                 peer.stale_until = Some(now + time);
             }
             None => self.table.remove_peer(peer.id),
@@ -399,6 +409,7 @@ impl Speaker {
         if let Some(family) = update.end_of_rib {
             self.table.sweep(peer.id, family);
             peer.awaited.remove(&family);
+            peer.restart_ends_at.take_if(|_| peer.awaited.is_empty());
         }
         self.enforce_limit(peer, now);
     }

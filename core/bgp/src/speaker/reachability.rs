@@ -10,13 +10,13 @@ use crate::notification::Cease;
 impl Speaker {
     /// Connects to a peer that has become reachable again, unless a session exists. The peer detects this at the same moment,
     /// so the side with the higher address first waits for the other to connect.
+    ///
+    /// The attempt starts in [`Speaker::tick`], so an earlier attempt that completes before then prevents a second connection.
     pub fn connect(&mut self, address: IpAddr, now: Moment) {
-        let Some(mut peer) = self.peers.remove(&address) else { return };
-        peer.session.connect(now + self.connect_delay(address));
-        peer.session.tick(now);
-        self.take_session_outputs(address, &mut peer, now);
-        self.peers.insert(address, peer);
-        self.settle(now);
+        let at = now + self.connect_delay(address);
+        if let Some(peer) = self.peers.get_mut(&address) {
+            peer.session.connect(at);
+        }
     }
 
     /// Ends the session with an unreachable peer, and removes its routes. The speaker keeps trying to reconnect.

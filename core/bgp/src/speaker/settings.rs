@@ -90,6 +90,7 @@ impl Speaker {
             up: None,
             advertised: BTreeMap::new(),
             stale_until: None,
+            restart_ends_at: None,
             awaited: config.families.clone(),
             is_end_of_rib_pending: false,
             is_renewed: false,

@@ -6,6 +6,7 @@ mod net;
 mod paths;
 mod reflection;
 mod refresh;
+mod restarts;
 mod roles;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -143,6 +144,7 @@ fn the_speaker_with_the_higher_address_delays_connecting() {
         speaker.set_peers(&BTreeMap::from([(address(other), peer(64512))]), Duration::ZERO);
         assert_eq!(has_called(&mut speaker), is_first, "at the beginning");
         speaker.connect(address(other), Duration::ZERO);
+        speaker.tick(Duration::ZERO);
         assert_eq!(has_called(&mut speaker), is_first, "when the other one can be reached again");
         speaker.tick(Duration::from_secs(1));
         assert_eq!(has_called(&mut speaker), !is_first);
@@ -454,6 +456,17 @@ fn a_connection_that_would_lose_waits_for_the_other() {
         assert_eq!(session.state(), State::Established);
         assert_eq!(session.take_outputs().contains(&answer), keeps_ours, "{next:?}");
     }
+}
+
+/// With two connections from this side, each side could refuse another one.
+#[test]
+fn a_second_outgoing_connection_is_closed_without_an_open() {
+    let [first, second] = [1, 2].map(ConnectionId);
+    let mut session = session();
+    session.handle(SessionInput::Connected(first), Duration::ZERO);
+    session.take_outputs();
+    session.handle(SessionInput::Connected(second), Duration::ZERO);
+    assert_eq!(session.take_outputs(), [SessionOutput::Close(second)]);
 }
 
 /// Returns a restarted speaker with an established session to AS 65002. Like BIRD and FRR by default, that peer does not

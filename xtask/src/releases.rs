@@ -19,6 +19,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         build(source, "try")?;
         package(source, &source.join("target/try"), "0.1.0", to)
     })?;
+    unpack_programs(&machine::cache("tartan-releases")?.join("54023dff"))?;
     for (name, commit, profile) in [("0.1.0", "1dd1ae1", "release"), ("24696540", "24696540", "try")] {
         build_once(root, name, commit, |source, to| {
             build(source, profile)?;
@@ -31,6 +32,19 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         fs::rename(image::pack(Target::NATIVE, "0.2.0", &cache, &cache)?, cache.join("image.tar"))?;
     }
     build_once(root, "24696540-package", "24696540", |source, to| package(source, &cache, "0.2.0", to))
+}
+
+/// Puts the programs of the package in `folder` beside it, unless they are there.
+fn unpack_programs(folder: &Path) -> Result<()> {
+    if PROGRAMS.iter().all(|program| folder.join(program).exists()) {
+        return Ok(());
+    }
+    let unpacked = tempfile::tempdir_in(folder)?;
+    run::shown(run::command("dpkg-deb", folder, &["-x", "tartan.deb"]).arg(unpacked.path()))?;
+    for (place, program) in [("usr/bin", "tartan"), ("usr/lib/cni", "tartan-cni"), ("usr/sbin", "tartand")] {
+        fs::rename(unpacked.path().join(place).join(program), folder.join(program))?;
+    }
+    Ok(())
 }
 
 /// Packs `programs` with the packaging code of the checkout `source`, and copies the package to the directory `to`.

@@ -30,8 +30,8 @@ use crate::machine::Machine;
 use crate::metrics::Metrics;
 use crate::names::Names;
 use crate::node::{Identity, Lock};
-use crate::service::{self, LogWriter};
 use crate::state::Journal;
+use crate::systemd::{self, LogWriter};
 use crate::tunnel::{TunnelConfig, TunnelThread};
 use crate::wireguard::WireGuardConfig;
 
@@ -56,7 +56,7 @@ pub fn main(commit: &str) -> ExitCode {
     let filter = EnvFilter::try_new(&config.log).unwrap_or_else(|_| EnvFilter::new("info"));
     // Drop log lines that cannot be written. By default, tracing reports such a failure on standard error, and panics
     // if standard error is the stream that failed.
-    let to_journal = service::logs_to_journal();
+    let to_journal = systemd::logs_to_journal();
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter { to_journal });
     let log = log.with_ansi(false).log_internal_errors(false);
     if to_journal {
@@ -191,7 +191,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
         None => None,
     };
     info!(target: LOG, "node {} ({}) is listening on {}", identity.name, identity.id, config.socket().display());
-    service::notify("READY=1");
+    systemd::notify("READY=1");
     let outcome = agent.run(&signals, || {
         let wrong = Config::load(tartan_api::VERSION).err();
         if let Some(refused) = &wrong {
@@ -201,7 +201,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
     });
     // A restart must not send `STOPPING=1`: systemd kills a service that announces a stop and keeps running.
     let is_restart = matches!(outcome, Ok(End::Restart));
-    service::notify(if is_restart { "RELOADING=1" } else { "STOPPING=1" });
+    systemd::notify(if is_restart { "RELOADING=1" } else { "STOPPING=1" });
     drop(flow_keeper);
     agent.save_flows();
     // From here on, requests fail with "the agent is stopping". The kernel keeps forwarding packets.

@@ -6,8 +6,8 @@
 pub(crate) mod choice;
 pub(crate) mod definitions;
 mod members;
+pub(crate) mod node;
 pub(crate) mod reach;
-pub(crate) mod site;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -17,12 +17,12 @@ use std::sync::Arc;
 use tartan_dataplane::services::Options;
 use tartan_model::{Cidr, NodeId, ObjectName, Protocol};
 use tartan_objects::object::PolicyObjectKind;
-use tartan_services::{EndpointSlice, Proxy, Readiness, Service};
+use tartan_services::{EndpointSlice, Readiness, Service, ServiceProxy};
 
 use crate::{Effects, Scope, Update, World};
 use definitions::Derived;
+use node::Shared;
 pub use reach::has_services;
-use site::Shared;
 
 /// The agent's settings for Services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,13 +65,13 @@ pub(crate) struct Exposed {
 /// The results that the next batch must recompute.
 #[derive(Debug, Clone, Default)]
 struct Stale {
-    site: bool,
+    node: bool,
     definitions: bool,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct Services {
-    proxy: Proxy,
+    proxy: ServiceProxy,
     settings: ServiceSettings,
     is_listed: bool,
     is_draining: bool,
@@ -92,7 +92,7 @@ pub struct Services {
 }
 
 impl Services {
-    pub fn proxy(&self) -> &Proxy {
+    pub fn proxy(&self) -> &ServiceProxy {
         &self.proxy
     }
 
@@ -131,8 +131,8 @@ impl Services {
 
     /// Applies an update. The end of the batch finds the affected Services, so the result only makes sure that one follows.
     pub(crate) fn apply(&mut self, update: ServiceUpdate) -> Option<Scope> {
-        let concerns_site = !matches!(update, ServiceUpdate::Service(..) | ServiceUpdate::Slice(..));
-        self.stale.site |= concerns_site;
+        let concerns_node = !matches!(update, ServiceUpdate::Service(..) | ServiceUpdate::Slice(..));
+        self.stale.node |= concerns_node;
         match update {
             ServiceUpdate::Service(name, service) => self.proxy.set_service(&name, service),
             ServiceUpdate::Slice(name, slice) => self.proxy.set_slice(&name, slice),
@@ -146,7 +146,7 @@ impl Services {
             ServiceUpdate::BusyPorts(ports) => self.busy_ports = ports,
             ServiceUpdate::SilentPeers(peers) => self.silent = peers,
         }
-        concerns_site.then_some(Scope::Services)
+        concerns_node.then_some(Scope::Services)
     }
 
     /// Notes an update of another part of the World, before it is applied.
@@ -165,7 +165,7 @@ impl Services {
             Update::Endpoints(_, all) => all.values().any(declares),
             _ => false,
         };
-        self.stale.site |= matches!(update, Update::ServiceRanges(_) | Update::GossipsAt(_));
+        self.stale.node |= matches!(update, Update::ServiceRanges(_) | Update::GossipsAt(_));
         self.is_node_update = matches!(update, Update::Node(..));
         self.stale.definitions |=
             !matches!(update, Update::PathState(..) | Update::Services(_) | Update::Policy(..));
@@ -173,7 +173,7 @@ impl Services {
 
     /// Notes the scopes that another part of the World has made dirty, and adds the one that lists local pods.
     pub(crate) fn note_effects(&mut self, mut effects: Effects) -> Effects {
-        self.stale.site |= effects.dirty.contains(&Scope::Node)
+        self.stale.node |= effects.dirty.contains(&Scope::Node)
             || mem::take(&mut self.is_node_update) && !effects.dirty.is_empty();
         if self.table.is_some() && effects.dirty.iter().any(|scope| matches!(scope, Scope::Endpoint(_))) {
             effects.dirty.insert(Scope::Services);
@@ -182,7 +182,7 @@ impl Services {
     }
 
     fn expose(&mut self, name: &ObjectName) -> bool {
-        let (catalog, node) = (self.proxy.catalog(), self.proxy.site().node.as_str());
+        let (catalog, node) = (self.proxy.catalog(), self.proxy.settings().node.as_str());
         let exposed = catalog.service(name).and_then(|service| {
             let mut exposed = Exposed::default();
             if !service.spec.is_externally_local() {
@@ -210,14 +210,14 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     let is_empty = world.services.proxy.catalog().services().next().is_none()
         && world.services.derived == Derived::default();
     let may_be_idle = !is_wanted && is_empty && world.services.table.is_none();
-    let Stale { site, definitions } =
+    let Stale { node, definitions } =
         if may_be_idle { Stale::default() } else { mem::take(&mut world.services.stale) };
-    if site {
-        let site = site::site(world);
+    if node {
+        let node = node::settings(world);
         let silent: BTreeSet<String> =
             world.services.silent.iter().map(|peer| world.peers.name_of(peer)).collect();
         let services = &mut world.services;
-        services.proxy.set_site(site);
+        services.proxy.set_settings(node);
         for node in silent.symmetric_difference(&services.silent_names) {
             services.proxy.set_silent(node, silent.contains(node));
         }
@@ -231,8 +231,8 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     let is_ready = is_enabled && world.local.is_ready();
     let changed = world.services.proxy.take_changed();
     // Outside Kubernetes, the routes lead to the addresses of single Services.
-    if site || !is_kubernetes && !changed.is_empty() {
-        world.services.shared = site::shared(world);
+    if node || !is_kubernetes && !changed.is_empty() {
+        world.services.shared = node::shared(world);
         dirty.insert(Scope::Services);
     }
     let services = &mut world.services;

@@ -1,6 +1,6 @@
 //! Services and their endpoints, in Kubernetes and outside it. This crate does no I/O.
 //!
-//! A [`Catalog`] holds [`Service`]s and their [`EndpointSlice`]s. A [`Proxy`] derives from it how one node treats each
+//! A [`Catalog`] holds [`Service`]s and their [`EndpointSlice`]s. A [`ServiceProxy`] derives from it how one node treats each
 //! frontend. [`assignment`] and [`load_balancer`] choose addresses and ports, and [`election`] chooses the node that
 //! answers ARP and NDP for an address.
 
@@ -15,7 +15,7 @@ mod service;
 mod slice;
 
 pub use catalog::Catalog;
-pub use proxy::{Conflict, Proxy, Site};
+pub use proxy::{Conflict, NodeSettings, ServiceProxy};
 pub use selection::{Target, targets, why_unserved};
 pub use service::{Exposure, Ingress, Service};
 pub use slice::{Endpoint, EndpointGroup, EndpointPort, EndpointSlice, Readiness};

@@ -17,7 +17,7 @@ const MAX_TIMEOUTS: usize = 32;
 
 /// The properties of a node that affect all Services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Site {
+pub struct NodeSettings {
     pub node: String,
     pub zone: Option<String>,
     /// The ports of agents and tunnels, which no Service may take from a node.
@@ -51,9 +51,9 @@ pub enum Conflict {
 
 /// One node's view of all Services. The result does not depend on the order of changes.
 #[derive(Debug, Clone, Default)]
-pub struct Proxy {
+pub struct ServiceProxy {
     catalog: Catalog,
-    site: Site,
+    settings: NodeSettings,
     /// The nodes that do not answer probes.
     silent: BTreeSet<String>,
     /// Pairs each frontend with the Services that have it.
@@ -68,13 +68,13 @@ pub struct Proxy {
     changed: BTreeSet<ObjectName>,
 }
 
-impl Proxy {
+impl ServiceProxy {
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
     }
 
-    pub fn site(&self) -> &Site {
-        &self.site
+    pub fn settings(&self) -> &NodeSettings {
+        &self.settings
     }
 
     pub fn is_silent(&self, node: &str) -> bool {
@@ -127,8 +127,8 @@ impl Proxy {
         self.changed.extend(self.catalog.set_slice(name, slice));
     }
 
-    pub fn set_site(&mut self, site: Site) {
-        if mem::replace(&mut self.site, site) != self.site {
+    pub fn set_settings(&mut self, settings: NodeSettings) {
+        if mem::replace(&mut self.settings, settings) != self.settings {
             self.changed.extend(self.catalog.services().map(|service| service.name.clone()));
         }
     }
@@ -143,7 +143,7 @@ impl Proxy {
         is_change
     }
 
-    /// Ends a batch of changes. Returns the Services whose [`Proxy::balancers`] may have changed.
+    /// Ends a batch of changes. Returns the Services whose [`ServiceProxy::balancers`] may have changed.
     pub fn take_changed(&mut self) -> BTreeSet<ObjectName> {
         if mem::take(&mut self.are_affinities_stale) {
             self.number_affinities();
@@ -199,7 +199,7 @@ impl Proxy {
         let Some(service) = self.catalog.service(name) else { return (balancers, conflicts) };
         for (frontend, (exposure, port)) in service.frontends() {
             let conflict = self.conflict(service, frontend, exposure).or_else(|| {
-                let balancer = self.balancer(service, frontend, (exposure, port), &self.site);
+                let balancer = self.balancer(service, frontend, (exposure, port), &self.settings);
                 let is_cut = balancer.endpoints.len() > MAX_ENDPOINTS;
                 balancers.push(balancer);
                 is_cut.then_some(Conflict::TooManyEndpoints(frontend))
@@ -211,30 +211,30 @@ impl Proxy {
 
     /// Returns how this node treats a frontend, or `None` if it does not serve it.
     pub fn balancer_at(&self, frontend: Frontend) -> Option<Balancer> {
-        self.balancer_on(frontend, &self.site)
+        self.balancer_on(frontend, &self.settings)
     }
 
-    /// Like [`Proxy::balancer_at`], for a node with the name and the zone in `site`.
-    pub fn balancer_on(&self, frontend: Frontend, site: &Site) -> Option<Balancer> {
+    /// Like [`ServiceProxy::balancer_at`], for a node with the name and the zone in `settings`.
+    pub fn balancer_on(&self, frontend: Frontend, settings: &NodeSettings) -> Option<Balancer> {
         let service = self.owner(frontend)?;
         let (exposure, port) = service.frontends().remove(&frontend)?;
         self.conflict(service, frontend, exposure)
             .is_none()
-            .then(|| self.balancer(service, frontend, (exposure, port), site))
+            .then(|| self.balancer(service, frontend, (exposure, port), settings))
     }
 
     fn conflict(&self, service: &Service, frontend: Frontend, exposure: Exposure) -> Option<Conflict> {
-        let (Frontend { host, protocol, port }, site) = (frontend, &self.site);
+        let (Frontend { host, protocol, port }, settings) = (frontend, &self.settings);
         let is_allowed =
             |ranges: &[Cidr]| host.address().is_some_and(|it| ranges.iter().any(|range| range.contains(it)));
         if let Some(owner) = self.owner(frontend).filter(|owner| owner.name != service.name) {
             Some(Conflict::Taken(frontend, owner.name.clone()))
-        } else if site.own_ports.contains(&(protocol, port)) && !self.owns_address(frontend, exposure) {
+        } else if settings.own_ports.contains(&(protocol, port)) && !self.owns_address(frontend, exposure) {
             Some(Conflict::OwnPort(protocol, port))
-        } else if exposure == Exposure::NodePort && site.busy_ports.contains(&(protocol, port)) {
+        } else if exposure == Exposure::NodePort && settings.busy_ports.contains(&(protocol, port)) {
             Some(Conflict::PortInUse(protocol, port))
         } else if exposure == Exposure::ExternalIp
-            && !site.external_ip_ranges.as_deref().is_none_or(is_allowed)
+            && !settings.external_ip_ranges.as_deref().is_none_or(is_allowed)
         {
             Some(Conflict::Forbidden(frontend))
         } else {
@@ -243,7 +243,7 @@ impl Proxy {
     }
 
     fn owns_address(&self, frontend: Frontend, exposure: Exposure) -> bool {
-        let is_in_pool = |address| self.site.pools.iter().any(|pool| pool.contains(address));
+        let is_in_pool = |address| self.settings.pools.iter().any(|pool| pool.contains(address));
         exposure == Exposure::ClusterIp
             || exposure == Exposure::LoadBalancer && frontend.host.address().is_some_and(is_in_pool)
     }
@@ -253,7 +253,7 @@ impl Proxy {
         service: &Service,
         frontend: Frontend,
         (exposure, port): (Exposure, &ServicePort),
-        site: &Site,
+        settings: &NodeSettings,
     ) -> Balancer {
         let (spec, family) = (&service.spec, frontend.host.family());
         let mut all = targets(&self.catalog, service, port, family);
@@ -264,7 +264,7 @@ impl Proxy {
             all.retain(is_alive);
         }
         let addresses = |targets: Vec<Target<'_>>| targets.iter().map(|target| target.address).collect();
-        let is_local = |target: &Target<'_>| target.endpoint.node.as_deref() == Some(&site.node);
+        let is_local = |target: &Target<'_>| target.endpoint.node.as_deref() == Some(&settings.node);
         let local = || addresses(usable(all.iter().copied().filter(is_local)));
         let anywhere = usable(all.iter().copied());
         let is_external = exposure != Exposure::ClusterIp;
@@ -284,7 +284,7 @@ impl Proxy {
             is_refused: anywhere.is_empty(),
             endpoints: match is_node_local {
                 true => local(),
-                false => addresses(nearest(anywhere, &site.node, site.zone.as_deref())),
+                false => addresses(nearest(anywhere, &settings.node, settings.zone.as_deref())),
             },
             for_outside: (is_external && spec.is_externally_local()).then(local),
             serving: serving.map(|target| target.address).collect(),
@@ -302,7 +302,7 @@ mod tests {
 
     use super::*;
 
-    fn add(proxy: &mut Proxy, name: &str, created: &str, mut spec: Value, endpoints: &Value) {
+    fn add(proxy: &mut ServiceProxy, name: &str, created: &str, mut spec: Value, endpoints: &Value) {
         spec["ports"] = json!([{"port": 80}]);
         let labels = json!({"kubernetes.io/service-name": name});
         let metadata =
@@ -313,13 +313,13 @@ mod tests {
         proxy.set_slice(name, Some(Arc::new(serde_json::from_value(slice).unwrap())));
     }
 
-    fn of(proxy: &Proxy, name: &str) -> (Vec<Balancer>, Vec<Conflict>) {
+    fn of(proxy: &ServiceProxy, name: &str) -> (Vec<Balancer>, Vec<Conflict>) {
         proxy.balancers(&format!("shop/{name}").parse().unwrap())
     }
 
     #[test]
     fn silent_nodes_lose_their_endpoints_but_never_the_last_ones() {
-        let mut proxy = Proxy::default();
+        let mut proxy = ServiceProxy::default();
         let endpoints = json!([{"addresses": ["10.1.0.1"], "nodeName": "n1"}, {"addresses": ["10.2.0.1"], "nodeName": "n2"}]);
         add(&mut proxy, "web", "1", json!({"clusterIP": "10.96.0.1"}), &endpoints);
         proxy.take_changed();
@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     fn an_external_ip_takes_neither_a_cluster_ip_nor_the_address_of_an_older_service() {
-        let (mut proxy, none) = (Proxy::default(), json!([]));
+        let (mut proxy, none) = (ServiceProxy::default(), json!([]));
         add(
             &mut proxy,
             "thief",
@@ -343,20 +343,23 @@ mod tests {
         );
         add(&mut proxy, "web", "3", json!({"clusterIP": "10.96.0.1"}), &none);
         add(&mut proxy, "old", "1", json!({"clusterIP": "10.96.0.3", "externalIPs": ["192.0.2.1"]}), &none);
-        let counts = |proxy: &Proxy, name| (of(proxy, name).0.len(), of(proxy, name).1.len());
+        let counts = |proxy: &ServiceProxy, name| (of(proxy, name).0.len(), of(proxy, name).1.len());
         assert_eq!(["thief", "web", "old"].map(|name| counts(&proxy, name)), [(1, 2), (1, 0), (2, 0)]);
         proxy.take_changed();
         proxy.set_service(&"shop/old".parse().unwrap(), None);
         assert_eq!((proxy.take_changed().len(), counts(&proxy, "thief")), (2, (2, 1)));
-        proxy.set_site(Site { external_ip_ranges: Some(Vec::new()), ..Site::default() });
+        proxy.set_settings(NodeSettings { external_ip_ranges: Some(Vec::new()), ..NodeSettings::default() });
         assert_eq!(counts(&proxy, "thief"), (1, 2));
-        proxy.set_site(Site { own_ports: [(Protocol::Tcp, 80)].into(), ..Site::default() });
+        proxy.set_settings(NodeSettings {
+            own_ports: [(Protocol::Tcp, 80)].into(),
+            ..NodeSettings::default()
+        });
         assert!(of(&proxy, "thief").1.contains(&Conflict::OwnPort(Protocol::Tcp, 80)));
     }
 
     #[test]
     fn timeouts_beyond_the_limit_are_rounded_up() {
-        let mut proxy = Proxy::default();
+        let mut proxy = ServiceProxy::default();
         for seconds in 1..=40 {
             let config = json!({"clientIP": {"timeoutSeconds": seconds}});
             let spec = json!({"clusterIP": format!("10.96.0.{seconds}"), "sessionAffinity": "ClientIP", "sessionAffinityConfig": config});

@@ -9,19 +9,22 @@
 
 mod agents;
 pub mod before;
-pub mod births;
 pub mod calls;
 mod capture;
 mod cluster;
-mod crowd;
 mod datagrams;
+mod earlier_build;
 mod echo;
 pub mod envoy;
 mod etcd;
+mod fault_sequence;
 pub mod figures;
 pub mod fill;
+pub mod first_packet;
 mod flood;
+mod fresh_host;
 mod interrupt;
+mod kernel_observer;
 mod leftovers;
 pub mod lookups;
 pub mod metrics;
@@ -32,17 +35,14 @@ mod plugin;
 pub mod policies;
 pub mod policy_traffic;
 mod probe;
-mod release;
-pub mod site;
-mod small;
+pub mod runtime_hosts;
+mod simulated_peers;
+mod small_disk;
 mod starts;
-mod story;
 pub mod streams;
 mod traces;
-mod visitor;
-pub mod way;
+pub mod traffic;
 mod wire;
-mod witness;
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -53,26 +53,23 @@ use tartan_kernel::netns;
 
 pub use capture::Capture;
 pub use cluster::{Lab, Run, programs, run, run_command};
-pub use crowd::{CROWD_POOLS, PER_PEER, entries_of_peer, pod_of_peer};
 pub use datagrams::Place;
+pub use earlier_build::EarlierBuild;
 pub use echo::Echo;
+pub use fault_sequence::{FaultSequence, SeededRng};
 pub use flood::Flood;
+pub use fresh_host::{Host, IN_ANOTHER_ROOT, Seen};
+pub use kernel_observer::{KernelObserver, State};
 pub use leftovers::left_of_pods;
 pub use outside::outside_address;
 pub use plugin::{Container, run_plugin, start_plugin};
 pub use probe::{Outcome, Probe, Probes};
-pub use release::{
-    image_of_24696540, package_54023dff, package_24696540, programs_of_54023dff, programs_of_24696540,
-    release_0_1_0,
-};
-pub use small::Small;
+pub use simulated_peers::{CROWD_POOLS, PER_PEER, entries_of_peer, pod_of_peer};
+pub use small_disk::Small;
 pub use starts::{KernelBefore, Start};
-pub use story::{FaultSequence, SeededRng};
 pub use tartan_testkit::{holds_within, wait_until, wait_until_traced};
 pub use traces::ResourceSnapshot;
-pub use visitor::{Host, IN_ANOTHER_ROOT, Seen};
 pub use wire::{Heard, SECRET, Wire};
-pub use witness::{KernelObserver, State};
 
 /// The environment variable that `cargo xtask test` sets when it holds the lock on behalf of its tests, either shared among
 /// several labs or exclusively for one.

@@ -16,8 +16,8 @@ use std::time::Duration;
 use tartan_scenarios::policies::{add_pods, apply, entry, only_from};
 use tartan_scenarios::streams::{Kind, Stream};
 use tartan_scenarios::{
-    CROWD_POOLS, Container, Flood, Lab, Place, Probes, pod_of_peer, programs, programs_of_54023dff,
-    programs_of_24696540, release_0_1_0, run_command, run_plugin, wait_until,
+    CROWD_POOLS, Container, EarlierBuild, Flood, Lab, Place, Probes, pod_of_peer, programs, run_command,
+    run_plugin, wait_until,
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -57,7 +57,7 @@ fn exercise(lab: &Lab, folder: &Path, node: &str, round: usize) {
 }
 
 fn upgrade_and_downgrade(name: &str, store: &str) {
-    let Some(old) = release_0_1_0() else { return };
+    let Some(old) = EarlierBuild::Release0_1.programs() else { return };
     let new = programs();
     let lab = Lab::up(
         name,
@@ -92,7 +92,7 @@ fn releases_share_a_cluster_on_etcd() {
 /// The old and the new agent each replace the other's policy table, because their table layouts differ.
 #[test]
 fn policies_hold_while_the_table_of_24696540_is_replaced() {
-    let Some(old) = programs_of_24696540() else { return };
+    let Some(old) = EarlierBuild::Release0_2.programs() else { return };
     let dual = ["--preset", "canal", "--nodes", "2", "--pods", "0", "--family", "dual", "--set", CROWD_POOLS];
     let lab = Lab::up("t-layout", &dual);
     add_pods(&lab, &["friend@n1", "foe@n1", "near@n1", "far@n2"]);
@@ -127,13 +127,16 @@ fn policies_hold_while_the_table_of_24696540_is_replaced() {
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn older_agents_run_in_new_networks_of_each_preset_and_store() {
-    let Some((first, second)) = programs_of_54023dff().zip(programs_of_24696540()) else { return };
+    let Some((first, second)) = EarlierBuild::FourPresets.programs().zip(EarlierBuild::Release0_2.programs())
+    else {
+        return;
+    };
     for preset in ["flannel", "canal", "calico", "weave"] {
         for store in ["sqlite", "etcd", "gossip"] {
             println!("{preset} on {store}");
             let lab =
                 Lab::up("t-older", &["--preset", preset, "--nodes", "3", "--pods", "1", "--store", store]);
-            for (node, folder) in [("n1", first.path()), ("n2", &second)] {
+            for (node, folder) in [("n1", first.as_path()), ("n2", &second)] {
                 lab.restart_agent_of(folder, node);
                 lab.lab(&["pod", "add", &format!("on-{node}"), "--node", node]).ok();
             }

@@ -67,7 +67,7 @@ impl NodePorts {
         };
         let mut free: BTreeSet<HostPort> = wanted
             .difference(&busy)
-            .filter(|it| !proxy.site().own_ports.contains(it))
+            .filter(|it| !proxy.settings().own_ports.contains(it))
             .filter_map(host_port)
             .collect();
         self.held.retain(&free);

@@ -101,7 +101,7 @@ pub fn health_checks(world: &World, name: &ObjectName) -> Vec<((u16, Option<Fami
 /// Returns a message for each LoadBalancer address from Tartan's pools that no node can announce by ARP, NDP or BGP.
 pub fn unannounced_addresses(world: &World) -> Vec<(IpAddr, String)> {
     let proxy = world.services.proxy();
-    let pools = &proxy.site().pools;
+    let pools = &proxy.settings().pools;
     if world.services.table().is_none() || pools.is_empty() {
         return Vec::new();
     }

@@ -15,7 +15,7 @@ use tartan_services::load_balancer::{Settings, plan};
 use tartan_services::{Ingress, Service, labels};
 
 use super::members::{self, Member};
-use super::site::{families, service_ranges};
+use super::node::{families, service_ranges};
 use crate::World;
 
 /// The last millisecond that RFC 3339 can express.

@@ -14,7 +14,7 @@ pub fn has_services(world: &World) -> bool {
 /// Returns this node's address in the subnet of a LoadBalancer address, if that is announced by ARP or NDP.
 pub(crate) fn on_link(world: &World, address: IpAddr) -> Option<InterfaceAddress> {
     let is_assigned =
-        has_services(world) && world.services.proxy.site().pools.iter().any(|it| it.contains(address));
+        has_services(world) && world.services.proxy.settings().pools.iter().any(|it| it.contains(address));
     world
         .local
         .uplink_addresses()

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
 use tartan_model::Cidr;
 use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
-use tartan_scenarios::{Lab, programs, programs_of_54023dff, programs_of_24696540, wait_until};
+use tartan_scenarios::{EarlierBuild, Lab, programs, wait_until};
 
 use crate::stage::{SYNC_TIMEOUT, answers, netns, on_newest, wait_until_full};
 
@@ -62,18 +62,21 @@ fn three_nodes_fill_one_block() {
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn three_nodes_fill_one_block_alongside_an_older_agent() {
-    let Some(old) = programs_of_54023dff() else { return };
+    let Some(old) = EarlierBuild::FourPresets.programs() else { return };
     on_newest("mixed", &[&[], &[], &[], &[]], &["preset=calico", ONE_BLOCK], |agents| {
         let lab = Lab::borrowed(&agents.name().to_string());
         let add = |node: &str, pod: &str| agents.add_pod(node, pod, &[]).is_ok();
-        fill_beside_older_agent(&lab, old.path(), &add);
+        fill_beside_older_agent(&lab, old.as_path(), &add);
     });
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn older_agents_run_in_new_networks_of_each_preset() {
-    let Some((first, second)) = programs_of_54023dff().zip(programs_of_24696540()) else { return };
+    let Some((first, second)) = EarlierBuild::FourPresets.programs().zip(EarlierBuild::Release0_2.programs())
+    else {
+        return;
+    };
     for settings in
         [&["preset=flannel"][..], &[], &["preset=calico"], &["preset=weave", "encryption=preferred"]]
     {
@@ -86,7 +89,7 @@ fn older_agents_run_in_new_networks_of_each_preset() {
                 if settings.contains(&"preset=weave") {
                     require_encryption(agents, &lab);
                 }
-                for (node, folder) in [("n1", first.path()), ("n2", &second), ("n3", &programs())] {
+                for (node, folder) in [("n1", first.as_path()), ("n2", &second), ("n3", &programs())] {
                     lab.restart_agent_of(folder, node);
                     agents.add_pod(node, &format!("on-{node}"), &[]).unwrap();
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tartan_kubernetes::{Families, Options, RunningPod, run};
-use tartan_scenarios::{Probe, image_of_24696540, programs_of_24696540, wait_until};
+use tartan_scenarios::{EarlierBuild, Probe, wait_until};
 
 use crate::common::{Shared, WAIT_TIMEOUT, ask};
 
@@ -14,7 +14,7 @@ const ENCRYPTED: [&str; 4] = ["--preset", "canal", "--set", "encryption=required
 
 /// Returns a cluster in which Tartan is not installed, and whose nodes have the image of the earlier version.
 fn cluster() -> Option<Shared> {
-    let image = image_of_24696540()?;
+    let image = EarlierBuild::Release0_2.image()?;
     let cluster = Shared::bare(Options { family: Families::Dual, ..Options::default() })?;
     cluster.all_nodes().iter().for_each(|node| node.import(&image).unwrap());
     Some(cluster)
@@ -22,7 +22,7 @@ fn cluster() -> Option<Shared> {
 
 /// Applies the earlier manifest, and waits until all agents run the earlier image.
 fn install_earlier(cluster: &Shared, flags: &[&str]) {
-    let program = programs_of_24696540().unwrap().join("tartan");
+    let program = EarlierBuild::Release0_2.programs().unwrap().join("tartan");
     cluster.apply(&run(Command::new(program).arg("manifest").args(flags)).unwrap()).unwrap();
     cluster.wait_for_network().unwrap();
     let images = "--output=jsonpath={.items[*].spec.containers[0].image}";

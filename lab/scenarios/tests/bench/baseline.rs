@@ -3,7 +3,7 @@
 use std::env;
 use std::path::{Path, PathBuf};
 
-use tartan_scenarios::way::Way;
+use tartan_scenarios::traffic::Way;
 use tartan_scenarios::{Lab, lock, policies, programs};
 
 const ROUNDS: usize = 15;

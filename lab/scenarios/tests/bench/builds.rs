@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use tartan_scenarios::figures::{cpu, quantile, resident_kib};
-use tartan_scenarios::way::Way;
+use tartan_scenarios::traffic::Way;
 use tartan_scenarios::{CROWD_POOLS, Lab, lock, policies, programs};
 
 use crate::release::Node;

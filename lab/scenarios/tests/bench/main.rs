@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tartan_scenarios::envoy::config;
 use tartan_scenarios::figures::{below, cpu, memory, quantile, resident_kib, row, spread, table};
-use tartan_scenarios::site::{Engine, Site};
+use tartan_scenarios::runtime_hosts::{Engine, Site};
 use tartan_scenarios::{Container, Lab, left_of_pods, policies};
 use tartan_vm::Release;
 

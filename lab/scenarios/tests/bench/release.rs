@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tartan_scenarios::figures::{quantile, spread};
-use tartan_scenarios::{Container, Lab, programs, release_0_1_0, run_plugin, wait_until};
+use tartan_scenarios::{Container, EarlierBuild, Lab, programs, run_plugin, wait_until};
 
 use crate::EQUAL;
 
@@ -31,7 +31,7 @@ pub(crate) struct Node {
 #[test]
 #[ignore = "a comparison of two builds: bench/BUILD.md"]
 fn pods_beside_release_0_1_0() {
-    let Some(old) = release_0_1_0() else { return };
+    let Some(old) = EarlierBuild::Release0_1.programs() else { return };
     let dual = ["--nodes", "3", "--pods", "0", "--family", "dual", "--set", "attachment=routed"];
     let lab = Lab::up("bench", &dual);
     lab.restart_agent_of(&old, "n1");

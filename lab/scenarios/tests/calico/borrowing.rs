@@ -2,7 +2,7 @@
 
 use tartan_model::Cidr;
 use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
-use tartan_scenarios::{Lab, policies, programs, programs_of_54023dff, wait_until};
+use tartan_scenarios::{EarlierBuild, Lab, policies, programs, wait_until};
 
 use crate::{WAIT_TIMEOUT, caller, put, up};
 
@@ -48,10 +48,10 @@ fn three_nodes_fill_one_block_with_many_seeds() {
 /// An older agent does not lend its addresses, but it routes the addresses that other nodes have borrowed.
 #[test]
 fn older_agents_do_not_lend() {
-    let Some(old) = programs_of_54023dff() else { return };
+    let Some(old) = EarlierBuild::FourPresets.programs() else { return };
     let lab = up("--store etcd --nodes 3 --pods 1 --set pools=[{\"cidr\":\"10.9.0.0/26\",\"blockSize\":28}]");
     wait_for_blocks(&lab, 3);
-    lab.restart_agent_of(old.path(), "n3");
+    lab.restart_agent_of(old.as_path(), "n3");
     let tenth = |node: &str| {
         let block: Cidr = lab.blocks("n1", node)[0].parse().unwrap();
         block.nth(10).unwrap().to_string()
@@ -80,7 +80,7 @@ fn older_agents_do_not_lend() {
 
 #[test]
 fn loans_that_an_older_agent_can_misuse_are_reported() {
-    let Some(old) = programs_of_54023dff() else { return };
+    let Some(old) = EarlierBuild::FourPresets.programs() else { return };
     let lab = up("--store etcd --nodes 3 --pods 0 --set pools=[{\"cidr\":\"10.9.0.0/26\",\"blockSize\":28}]");
     wait_for_blocks(&lab, 3);
     let mut nodes = ["n1", "n2", "n3"];
@@ -98,12 +98,12 @@ fn loans_that_an_older_agent_can_misuse_are_reported() {
         warning().is_some_and(|text| [node, effect, &address.to_string()].iter().all(|it| text.contains(it)))
     };
     assert_eq!(warning(), None);
-    lab.restart_agent_of(old.path(), lender);
+    lab.restart_agent_of(old.as_path(), lender);
     wait_until("the borrower names the lender", WAIT_TIMEOUT, || warns_of(lender, "reassign"));
     lab.restart_agent_of(&programs(), lender);
     wait_until("the upgrade ends the warning", WAIT_TIMEOUT, || warning().is_none());
 
-    lab.restart_agent_of(old.path(), third);
+    lab.restart_agent_of(old.as_path(), third);
     let host = format!(
         "{{apiVersion: projectcalico.org/v3, kind: HostEndpoint, metadata: {{name: host}},
           spec: {{node: {borrower}, interfaceName: '*', profiles: [projectcalico-default-allow]}}}}"
@@ -133,9 +133,9 @@ fn a_full_pool_does_not_keep_a_policy_from_being_confirmed() {
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn three_nodes_fill_one_block_beside_an_older_agent() {
-    let Some(old) = programs_of_54023dff() else { return };
+    let Some(old) = EarlierBuild::FourPresets.programs() else { return };
     let lab = one_block("4");
-    fill_beside_older_agent(&lab, old.path(), &|node, pod| add_pod(&lab, node, pod));
+    fill_beside_older_agent(&lab, old.as_path(), &|node, pod| add_pod(&lab, node, pod));
 }
 
 fn fix_address(lab: &Lab, pod: &str, addresses: &str) {

@@ -5,7 +5,7 @@ use std::process::Output;
 
 use tartan_scenarios::package::{PACKAGE, pack};
 use tartan_scenarios::programs;
-use tartan_scenarios::site::Engine;
+use tartan_scenarios::runtime_hosts::Engine;
 use tartan_vm::{Cache, Machine, Release};
 use tempfile::TempDir;
 

@@ -6,7 +6,7 @@ mod sandbox;
 
 use tartan_docs::{Transcript, pages};
 use tartan_scenarios::lock;
-use tartan_scenarios::site::Engine;
+use tartan_scenarios::runtime_hosts::Engine;
 
 use hosts::Hosts;
 use sandbox::Sandbox;

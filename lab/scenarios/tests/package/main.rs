@@ -19,7 +19,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tartan_docs::{Block, blocks};
 use tartan_scenarios::package::{PACKAGE, pack, pack_0_1_0};
-use tartan_scenarios::{IN_ANOTHER_ROOT, lock, programs, release_0_1_0};
+use tartan_scenarios::{EarlierBuild, IN_ANOTHER_ROOT, lock, programs};
 use tartan_vm::{Cache, Guest, Machine, Release};
 
 const SYSTEMD: &str = include_str!("systemd.sh");
@@ -253,7 +253,7 @@ fn the_agent_of_a_container_outlives_the_package() {
 #[test]
 fn the_service_works_under_systemd() {
     let Some(cache) = cache() else { return };
-    let Some(old) = release_0_1_0() else { return };
+    let Some(old) = EarlierBuild::Release0_1.programs() else { return };
     let (package, old) = (pack(&programs()), pack_0_1_0(&old));
     let place = tempfile::tempdir().unwrap();
     let disk = place.path().join("disk");

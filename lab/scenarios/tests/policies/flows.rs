@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tartan_model::Family;
-use tartan_scenarios::way::{Metric, Way};
+use tartan_scenarios::traffic::{Metric, Way};
 use tartan_scenarios::{Lab, figures, holds_within, lock, policies};
 
 use crate::{sets, times};

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use tartan_model::Family;
-use tartan_scenarios::site::{Engine, Host, Site};
+use tartan_scenarios::runtime_hosts::{Engine, Host, Site};
 use tartan_vm::Release;
 
 const SERVE: &str = "bb sh -c 'echo secret >/index.html; exec httpd -f -h /'";

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tartan_docs::{Block, blocks};
 use tartan_model::Family;
 use tartan_scenarios::policies::only_from;
-use tartan_scenarios::site::{Engine, Host, Site};
+use tartan_scenarios::runtime_hosts::{Engine, Host, Site};
 use tartan_scenarios::{lock, wait_until};
 use tartan_vm::{Cache, Machine, Release};
 

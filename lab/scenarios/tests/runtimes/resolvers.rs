@@ -3,7 +3,7 @@
 
 use tartan_model::Family;
 use tartan_scenarios::lookups::{only_names, serve_names, server_address};
-use tartan_scenarios::site::{Engine, Host};
+use tartan_scenarios::runtime_hosts::{Engine, Host};
 
 /// Runs a private DNS server on `other`, and checks that a container on `host` uses it. The resolver of `host` does not know
 /// the server's names.

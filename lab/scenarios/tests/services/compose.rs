@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde_json::Value;
 use tartan_model::Family;
 use tartan_scenarios::calls::{Load, get};
-use tartan_scenarios::site::{Engine, Host, Site};
+use tartan_scenarios::runtime_hosts::{Engine, Host, Site};
 use tartan_scenarios::{holds_within, inside};
 use tartan_vm::Release;
 

@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use tartan_scenarios::births::no_packet_escapes;
 use tartan_scenarios::figures::quantile;
+use tartan_scenarios::first_packet::no_packet_escapes;
 use tartan_scenarios::{
     Container, FaultSequence, Lab, Probe, Probes, SeededRng, holds_within, left_of_pods, policies, wait_until,
 };

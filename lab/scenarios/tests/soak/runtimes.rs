@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use tartan_scenarios::package::pack;
-use tartan_scenarios::site::{Engine, Host, Site};
+use tartan_scenarios::runtime_hosts::{Engine, Host, Site};
 use tartan_scenarios::{SeededRng, programs};
 use tartan_vm::{Cache, Guest, Release};
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tartan_scenarios::package::{PACKAGE, pack};
-use tartan_scenarios::{lock, package_54023dff, package_24696540, programs, wait_until};
+use tartan_scenarios::{EarlierBuild, lock, programs, wait_until};
 use tartan_vm::{Cache, Machine, Release};
 
 /// Shell functions for the hosts.
@@ -22,7 +22,11 @@ const REPLIES_PER_PHASE: usize = 1500;
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn package() {
-    let (Some(first), Some(second)) = (package_54023dff(), package_24696540()) else { return };
+    let (Some(first), Some(second)) =
+        (EarlierBuild::FourPresets.package(), EarlierBuild::Release0_2.package())
+    else {
+        return;
+    };
     let _lock = lock();
     let packed = pack(&programs());
     let new = std::env::var_os(PACKAGE_VARIABLE).map_or(packed.path().join(PACKAGE), Into::into);

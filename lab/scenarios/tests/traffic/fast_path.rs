@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tartan_model::Family;
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::way::{CONNECTIONS, Metric};
+use tartan_scenarios::traffic::{CONNECTIONS, Metric};
 use tartan_scenarios::{Lab, figures, lock, programs};
 
 use crate::product_rules::{Rules, SERVICES};

@@ -12,7 +12,7 @@ mod product_rules;
 mod sleeve;
 mod stand_in;
 
-use tartan_scenarios::way::{Metric, Way};
+use tartan_scenarios::traffic::{Metric, Way};
 use tartan_scenarios::{Lab, Place};
 
 /// Number of measured rounds, which follow `WARM_UP` discarded rounds. Each round measures every metric on every path.

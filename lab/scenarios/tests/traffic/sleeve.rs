@@ -2,7 +2,7 @@
 
 use tartan_model::Family;
 use tartan_scenarios::figures::{aim, below, header, row, section};
-use tartan_scenarios::way::Way;
+use tartan_scenarios::traffic::Way;
 use tartan_scenarios::{Lab, lock};
 
 use crate::stand_in::ManualNetwork;

@@ -13,7 +13,7 @@ use tartan_netlab::names::LabName;
 use tartan_netlab::wire::{self, Layout};
 use tartan_scenarios::Lab;
 
-use tartan_scenarios::way::Way;
+use tartan_scenarios::traffic::Way;
 
 use crate::product_rules::Rules;
 

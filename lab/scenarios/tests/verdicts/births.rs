@@ -1,6 +1,6 @@
 //! Tests that a pod's policy rules are installed before it sends its first packet.
 
-use tartan_scenarios::births::no_packet_escapes;
+use tartan_scenarios::first_packet::no_packet_escapes;
 
 #[test]
 fn no_packet_of_a_routed_pod_escapes_at_its_start() {

@@ -6,12 +6,12 @@ use tartan_api::explain::{Explain, Party};
 use tartan_bgp::PeerReport;
 use tartan_dataplane::services::{Frontend, Host};
 use tartan_model::{Family, NodeName, Protocol};
-use tartan_services::{Site, why_unserved};
+use tartan_services::{NodeSettings, why_unserved};
 
 use crate::bgp::carried::uncarried_address;
 use crate::query::resolve::address_pairs;
 use crate::query::unannounced_addresses;
-use crate::services::site::ZONE;
+use crate::services::node::ZONE;
 use crate::{World, addresses};
 
 /// The destinations of connections to one port of a Service.
@@ -57,10 +57,10 @@ pub fn service_targets(
         Some(id) => node.id == id,
         None => holders.iter().any(|holder| holder == node.name.as_str()),
     });
-    let site = Site {
+    let settings = NodeSettings {
         node: entry.as_ref().map(|node| node.name.to_string()).unwrap_or_default(),
         zone: entry.as_ref().and_then(|node| world.objects.node_labels(node).remove(ZONE)),
-        ..Site::default()
+        ..NodeSettings::default()
     };
     let mut found = ServiceTargets {
         service: service.name.to_string(),
@@ -73,7 +73,7 @@ pub fn service_targets(
         let unannounced = unannounced_addresses(world).into_iter().find(|it| it.0 == to).map(|it| it.1);
         found.doubt = unannounced.or_else(|| uncarried_address(world, to, peers));
     }
-    let Some(balancer) = proxy.balancer_on(frontend, &site) else {
+    let Some(balancer) = proxy.balancer_on(frontend, &settings) else {
         let reason = proxy.balancers(&service.name).1.first().map(ToString::to_string).unwrap_or_default();
         return Some(ServiceTargets { reason, ..found });
     };
@@ -86,7 +86,8 @@ pub fn service_targets(
     } else if balancer.is_refused {
         found.reason = why_unserved(proxy.catalog(), service, service.frontends().get(&frontend)?.1, family);
     } else {
-        found.reason = format!("its traffic policy is Local, and node {} has no ready endpoint", site.node);
+        found.reason =
+            format!("its traffic policy is Local, and node {} has no ready endpoint", settings.node);
         let is_masqueraded = for_outside.is_none()
             && (balancer.masquerades_pods || !is_pod || entry.as_ref().map(|it| it.id) != client);
         found.masqueraded_by =

@@ -6,7 +6,7 @@ mod ports;
 
 use std::time::Instant;
 
-use tartan_scenarios::site::{Engine, Host, Site};
+use tartan_scenarios::runtime_hosts::{Engine, Host, Site};
 use tartan_vm::{Cache, Release};
 
 use super::row;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tartan_scenarios::site::{Engine, Host};
+use tartan_scenarios::runtime_hosts::{Engine, Host};
 
 use super::{serve, succeeds_in};
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use tartan_model::Family;
-use tartan_scenarios::site::{Engine, Host};
+use tartan_scenarios::runtime_hosts::{Engine, Host};
 
 use super::{create_network, serve, succeeds_in};
 

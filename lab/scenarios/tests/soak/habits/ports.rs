@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use tartan_model::Family;
-use tartan_scenarios::site::Host;
+use tartan_scenarios::runtime_hosts::Host;
 
 use super::{SERVER, create_network, serve, succeeds_in};
 

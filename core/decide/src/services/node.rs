@@ -8,7 +8,7 @@ use tartan_dataplane::services::Addresses;
 use tartan_model::{Cidr, Encryption, Family, Feature, InterfaceAddress, Names, Node, Protocol};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
-use tartan_services::Site;
+use tartan_services::NodeSettings;
 
 use crate::lower::AGENT_PORTS;
 use crate::networks::egress::{egress_rules, without};
@@ -36,11 +36,11 @@ impl Shared {
     }
 }
 
-pub(super) fn site(world: &World) -> Site {
+pub(super) fn settings(world: &World) -> NodeSettings {
     let known = |(number, port): (u8, Option<u16>)| {
         Some((Protocol::ALL.into_iter().find(|it| it.number() == number)?, port?))
     };
-    Site {
+    NodeSettings {
         node: world.local.name().to_string(),
         zone: world.local.labels(&world.objects).remove(ZONE),
         own_ports: cluster_ports(world.policy_inputs())

@@ -73,9 +73,13 @@ impl WireGuard {
     /// Takes over the device of a previous agent. Call this before the node's record is published: a record without the device
     /// would make peers remove this node.
     pub(crate) fn start(config: WireGuardConfig, kernel: &mut Kernel, state: &mut NodeState) -> WireGuard {
-        let was_used = config.key_file.exists();
-        let device = was_used.then(|| Device::open(&config, kernel, state.world()).ok()).flatten();
-        let device = device.and_then(|mut device| device.socket.read().is_ok().then_some(device));
+        let mut device = None;
+        if config.key_file.exists()
+            && let Ok(mut previous) = Device::open(&config, kernel, state.world())
+            && previous.socket.read().is_ok()
+        {
+            device = Some(previous);
+        }
         state.apply(Update::WireGuard(device.as_ref().map(|device| device.end)));
         WireGuard { config: Some(config), device, ..WireGuard::default() }
     }
@@ -94,15 +98,22 @@ impl WireGuard {
         kernel: &mut KernelSync<K>,
         now: Instant,
     ) {
-        let (Some(config), Some(kernel)) = (&self.config, kernel.kernel().real()) else { return };
+        let Some(config) = &self.config else { return };
+        let Some(kernel) = kernel.kernel().real() else { return };
         if !state.world().local.in_sync() {
             return;
         }
         self.retry_at.take_if(|at| now >= *at);
         if !state.world().networks.needs_wireguard() {
-            (self.failure, self.retry_at) = (None, None);
-            if self.device.is_some() && now >= *self.end_at.get_or_insert(now + SHUTDOWN_DELAY) {
-                (self.device, self.end_at) = (None, None);
+            self.failure = None;
+            self.retry_at = None;
+            if self.device.is_none() {
+                return;
+            }
+            let end_at = *self.end_at.get_or_insert(now + SHUTDOWN_DELAY);
+            if now >= end_at {
+                self.device = None;
+                self.end_at = None;
                 state.apply(Update::WireGuard(None));
             }
             return;
@@ -127,7 +138,8 @@ impl WireGuard {
         now: Instant,
     ) {
         let Some(device) = &mut self.device else { return };
-        let (world, view) = (state.world(), kernel.view());
+        let world = state.world();
+        let view = kernel.view();
         // Until all inputs are known, the device keeps the previous agent's peers.
         let is_ready = world.local.in_sync() && world.local.uplink().is_some();
         if !is_ready || view.observed().rows.get(&Key::Link(IfName::WIREGUARD)).is_none() {
@@ -144,12 +156,15 @@ impl WireGuard {
     fn withdraw(&mut self, error: &anyhow::Error, state: &mut NodeState, now: Instant) {
         let failure = format!("{error:#}");
         if self.failure.as_ref() != Some(&failure) {
-            match state.world().networks.iter().any(asks_for_wireguard) {
-                true => warn!("the path wireguard is unavailable: {failure}"),
-                false => info!("WireGuard is unavailable as a fallback: {failure}"),
+            if state.world().networks.iter().any(asks_for_wireguard) {
+                warn!("the path wireguard is unavailable: {failure}");
+            } else {
+                info!("WireGuard is unavailable as a fallback: {failure}");
             }
         }
-        (self.device, self.failure, self.end_at) = (None, Some(failure), None);
+        self.device = None;
+        self.failure = Some(failure);
+        self.end_at = None;
         self.retry_at = Some(now + RETRY_INTERVAL);
         state.apply(Update::WireGuard(None));
     }
@@ -189,10 +204,13 @@ impl Device {
 
     /// Compares the device with its desired state if that has changed or a check is due, and corrects the device.
     fn settle(&mut self, world: &World, notices: u64, now: Instant) -> anyhow::Result<()> {
-        if std::mem::take(&mut self.is_stale) {
+        if self.is_stale {
+            self.is_stale = false;
             let desired = query::wireguard_peers(world);
-            self.check_at = self.check_at.filter(|_| desired == self.desired);
-            self.desired = desired;
+            if desired != self.desired {
+                self.desired = desired;
+                self.check_at = None;
+            }
         }
         if let Some((at, earliest)) = &mut self.check_at {
             if notices != self.notices {
@@ -202,12 +220,20 @@ impl Device {
                 return Ok(());
             }
         }
-        let outcome = self.correct();
-        self.failures = if outcome.is_ok() { 0 } else { self.failures + 1 };
-        let earliest = now + RECHECK_INTERVAL.max(*outcome.as_ref().unwrap_or(&Duration::ZERO) * TIME_SHARE);
-        let at = if outcome.is_ok() { earliest.max(now + POLL_INTERVAL) } else { earliest };
-        (self.check_at, self.notices) = (Some((at, earliest)), notices);
-        outcome.map(drop)
+        self.notices = notices;
+        match self.correct() {
+            Ok(cost) => {
+                let earliest = now + RECHECK_INTERVAL.max(cost * TIME_SHARE);
+                self.check_at = Some((earliest.max(now + POLL_INTERVAL), earliest));
+                self.failures = 0;
+                Ok(())
+            }
+            Err(error) => {
+                self.check_at = Some((now + RECHECK_INTERVAL, now + RECHECK_INTERVAL));
+                self.failures += 1;
+                Err(error)
+            }
+        }
     }
 
     /// Corrects the device. Returns the time that reading it took.
@@ -215,7 +241,7 @@ impl Device {
         let start = Instant::now();
         let found = self.socket.read()?;
         let cost = start.elapsed();
-        if (found.key, found.port, found.mark) != (Some(self.end.key), self.end.port.get(), 0) {
+        if found.key != Some(self.end.key) || found.port != self.end.port.get() || found.mark != 0 {
             self.socket.configure(&self.private_key, self.end.port)?;
         }
         self.socket.change(&self.desired.changes_from(&found.peers))?;
@@ -231,13 +257,14 @@ fn asks_for_wireguard(network: &Network) -> bool {
 
 impl Monitored for WireGuard {
     fn conditions(&self, Context { world, .. }: &Context<'_>, out: &mut Conditions) {
+        let Some(failure) = &self.failure else { return };
         // A fallback is optional, but a user would want to know that only a port or a file is in its way.
-        let is_wanted = |failure: &&String| {
-            !failure.starts_with(NO_MODULE) || world.networks.iter().any(asks_for_wireguard)
-        };
-        let failure = self.failure.as_ref().filter(is_wanted);
-        let message =
-            |failure| format!("the path wireguard is unavailable, so traffic takes the next path: {failure}");
-        out.add_each(Code::WireGuardUnavailable, failure.map(message));
+        if failure.starts_with(NO_MODULE) && !world.networks.iter().any(asks_for_wireguard) {
+            return;
+        }
+        out.add(
+            Code::WireGuardUnavailable,
+            format!("the path wireguard is unavailable, so traffic takes the next path: {failure}"),
+        );
     }
 }

@@ -49,9 +49,10 @@ pub(crate) enum Age {
 /// Returns the settings for each address of this node's pods.
 pub fn lookup_clients(world: &World) -> BTreeMap<IpAddr, ClientSettings> {
     let pools: Arc<[Cidr]> = world.networks.iter().flat_map(Network::ranges).collect();
-    let usual: Arc<[IpAddr]> = match world.workloads.reports_own_pods() {
-        true => world.lookups.cluster_resolvers.iter().copied().chain([NODE_LOCAL_CACHE]).collect(),
-        false => NAME_SERVERS.iter().chain(world.local.resolvers()).copied().collect(),
+    let usual: Arc<[IpAddr]> = if world.workloads.reports_own_pods() {
+        world.lookups.cluster_resolvers.iter().copied().chain([NODE_LOCAL_CACHE]).collect()
+    } else {
+        NAME_SERVERS.iter().chain(world.local.resolvers()).copied().collect()
     };
     // A new pod may look up a name as soon as its interface is up.
     let endpoints =
@@ -63,13 +64,17 @@ pub fn lookup_clients(world: &World) -> BTreeMap<IpAddr, ClientSettings> {
     let mut clients = BTreeMap::new();
     for endpoint in endpoints() {
         let network = world.networks.get(&endpoint.network);
-        let configured = network.map(|it| &it.trusted_resolvers).filter(|resolvers| !resolvers.is_empty());
+        let trusted_resolvers = match network {
+            Some(network) if !network.trusted_resolvers.is_empty() => {
+                network.trusted_resolvers.as_slice().into()
+            }
+            _ => usual.clone(),
+        };
         let settings = ClientSettings {
             owner: format!("{} {}", endpoint.key, endpoint.since_ms),
             addresses: by_pod.get(&(&endpoint.pod, &endpoint.netns.path)).cloned().unwrap_or_default(),
             sets: name_sets(world, endpoint),
-            trusted_resolvers: configured
-                .map_or_else(|| usual.clone(), |resolvers| resolvers.as_slice().into()),
+            trusted_resolvers,
             pools: pools.clone(),
             grace_seconds: network.map_or(LOOKUP_GRACE_SECONDS, |network| network.lookup_grace_seconds),
         };
@@ -89,13 +94,11 @@ pub(crate) fn name_sets(world: &World, endpoint: &Endpoint) -> Vec<Arc<NameSet>>
 
 /// Returns the client's lookups that returned the server's address, newest first. Returns none if that is a pod's address.
 pub(crate) fn of_flow(world: &World, flow: &Flow) -> Vec<Lookup> {
-    let source = world
-        .lookups
-        .source
-        .0
-        .as_ref()
-        .filter(|_| addresses::network_containing(world, flow.server).is_none());
-    source.map(|source| source.of_address(flow.client, flow.server)).unwrap_or_default()
+    let Some(source) = &world.lookups.source.0 else { return Vec::new() };
+    if addresses::network_containing(world, flow.server).is_some() {
+        return Vec::new();
+    }
+    source.of_address(flow.client, flow.server)
 }
 
 /// Returns the names by which rules match the server of a connection.

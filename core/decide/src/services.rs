@@ -17,7 +17,7 @@ use std::sync::Arc;
 use tartan_dataplane::services::Options;
 use tartan_model::{Cidr, NodeId, ObjectName, Protocol};
 use tartan_objects::object::PolicyObjectKind;
-use tartan_services::{EndpointSlice, Readiness, Service, ServiceProxy};
+use tartan_services::{EndpointSlice, Service, ServiceProxy};
 
 use crate::{Effects, Scope, Update, World};
 use definitions::Derived;
@@ -113,6 +113,11 @@ impl Services {
         self.is_loaded
     }
 
+    /// Returns a Service, unless this node has no table for Services.
+    pub(crate) fn served(&self, name: &ObjectName) -> Option<&Service> {
+        if self.table.is_some() { self.proxy.catalog().service(name) } else { None }
+    }
+
     pub(crate) fn derived(&self) -> &Derived {
         &self.derived
     }
@@ -149,6 +154,12 @@ impl Services {
         concerns_node.then_some(Scope::Services)
     }
 
+    /// Makes the next batch recompute everything. Tests use this to show that the other methods miss no change.
+    pub fn mark_all_stale(&mut self) {
+        self.may_have_definitions = true;
+        self.stale = Stale { node: true, definitions: true };
+    }
+
     /// Notes an update of another part of the World, before it is applied.
     pub(crate) fn note_update(&mut self, update: &Update) {
         let declares = |it: &tartan_objects::endpoint::PublishedEndpoint| {
@@ -173,83 +184,111 @@ impl Services {
 
     /// Notes the scopes that another part of the World has made dirty, and adds the one that lists local pods.
     pub(crate) fn note_effects(&mut self, mut effects: Effects) -> Effects {
-        self.stale.node |= effects.dirty.contains(&Scope::Node)
-            || mem::take(&mut self.is_node_update) && !effects.dirty.is_empty();
+        let has_peer_changed = self.is_node_update && !effects.dirty.is_empty();
+        self.is_node_update = false;
+        if has_peer_changed || effects.dirty.contains(&Scope::Node) {
+            self.stale.node = true;
+        }
         if self.table.is_some() && effects.dirty.iter().any(|scope| matches!(scope, Scope::Endpoint(_))) {
             effects.dirty.insert(Scope::Services);
         }
         effects
     }
 
+    /// Updates the addresses by which a Service attracts traffic. Returns true if they have changed.
     fn expose(&mut self, name: &ObjectName) -> bool {
-        let (catalog, node) = (self.proxy.catalog(), self.proxy.settings().node.as_str());
-        let exposed = catalog.service(name).and_then(|service| {
-            let mut exposed = Exposed::default();
-            if !service.spec.is_externally_local() {
-                exposed.anywhere.extend(service.load_balancer_addresses());
-            } else if catalog
-                .endpoints(name)
-                .any(|it| it.readiness == Readiness::Ready && it.node.as_deref() == Some(node))
-            {
-                exposed.local = service.addresses();
-            }
-            (service.spec.is_load_balancer() || exposed != Exposed::default()).then_some(exposed)
-        });
         let old = self.exposed.remove(name).unwrap_or_default();
-        let has_changed = old != exposed.clone().unwrap_or_default();
-        self.exposed.extend(exposed.map(|exposed| (name.clone(), exposed)));
+        let catalog = self.proxy.catalog();
+        let Some(service) = catalog.service(name) else { return old != Exposed::default() };
+        let mut exposed = Exposed::default();
+        if !service.spec.is_externally_local() {
+            exposed.anywhere.extend(service.load_balancer_addresses());
+        } else if catalog.endpoints(name).any(|endpoint| endpoint.is_ready_on(&self.proxy.settings().node)) {
+            exposed.local = service.addresses();
+        }
+        let has_changed = old != exposed;
+        if service.spec.is_load_balancer() || exposed != Exposed::default() {
+            self.exposed.insert(name.clone(), exposed);
+        }
         has_changed
+    }
+
+    /// Returns true if nothing is left of any Service.
+    fn is_empty(&self) -> bool {
+        self.proxy.catalog().services().next().is_none()
+            && self.derived == Derived::default()
+            && self.table.is_none()
     }
 }
 
 /// Ends a batch of updates, and returns the scopes that it has made dirty.
 pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     let mut dirty = BTreeSet::new();
-    let (is_kubernetes, is_enabled) = (world.workloads.reports_own_pods(), has_services(world));
-    let is_wanted = is_enabled && (is_kubernetes || world.services.may_have_definitions);
-    let is_empty = world.services.proxy.catalog().services().next().is_none()
-        && world.services.derived == Derived::default();
-    let may_be_idle = !is_wanted && is_empty && world.services.table.is_none();
-    let Stale { node, definitions } =
-        if may_be_idle { Stale::default() } else { mem::take(&mut world.services.stale) };
-    if node {
-        let node = node::settings(world);
-        let silent: BTreeSet<String> =
-            world.services.silent.iter().map(|peer| world.peers.name_of(peer)).collect();
-        let services = &mut world.services;
-        services.proxy.set_settings(node);
-        for node in silent.symmetric_difference(&services.silent_names) {
-            services.proxy.set_silent(node, silent.contains(node));
-        }
-        services.silent_names = silent;
+    let is_kubernetes = world.workloads.reports_own_pods();
+    let is_wanted = has_services(world) && (is_kubernetes || world.services.may_have_definitions);
+    // A node without Services postpones the work until the first one appears.
+    let mut stale = Stale::default();
+    if is_wanted || !world.services.is_empty() {
+        stale = mem::take(&mut world.services.stale);
+    }
+    if stale.node {
+        refresh_nodes(world);
         // The candidates for announcing an address depend on all nodes.
-        dirty.extend(services.exposed.keys().cloned().map(Scope::Service));
+        dirty.extend(world.services.exposed.keys().cloned().map(Scope::Service));
     }
-    if definitions && !is_kubernetes {
-        dirty.extend(definitions::refresh(world).then_some(Scope::Services));
+    if stale.definitions && !is_kubernetes && definitions::refresh(world) {
+        dirty.insert(Scope::Services);
     }
-    let is_ready = is_enabled && world.local.is_ready();
     let changed = world.services.proxy.take_changed();
     // Outside Kubernetes, the routes lead to the addresses of single Services.
-    if node || !is_kubernetes && !changed.is_empty() {
+    if stale.node || !is_kubernetes && !changed.is_empty() {
         world.services.shared = node::shared(world);
         dirty.insert(Scope::Services);
     }
+    let table = desired_table(world);
     let services = &mut world.services;
     for name in changed {
-        // The node's scope stands for its BGP speaker.
-        dirty.extend(services.expose(&name).then_some(Scope::Node));
+        if services.expose(&name) {
+            // The node's scope stands for its BGP speaker.
+            dirty.insert(Scope::Node);
+        }
         dirty.insert(Scope::Service(name));
     }
-    let is_needed =
-        is_ready && if is_kubernetes { services.is_listed } else { services.proxy.has_frontends() };
-    let table = is_needed.then(|| Options {
-        timeouts: services.proxy.timeouts().to_vec(),
-        has_loopback: services.shared.allows_loopback() && services.proxy.node_ports().next().is_some(),
-    });
     if table.is_some() != services.table.is_some() {
         dirty.extend(services.scopes());
     }
-    dirty.extend((mem::replace(&mut services.table, table) != services.table).then_some(Scope::Node));
+    if services.table != table {
+        services.table = table;
+        dirty.insert(Scope::Node);
+    }
     dirty
+}
+
+/// Passes this node's settings and the names of the silent nodes to the proxy.
+fn refresh_nodes(world: &mut World) {
+    let settings = node::settings(world);
+    let silent: BTreeSet<String> =
+        world.services.silent.iter().map(|peer| world.peers.name_of(peer)).collect();
+    let services = &mut world.services;
+    services.proxy.set_settings(settings);
+    for node in silent.symmetric_difference(&services.silent_names) {
+        services.proxy.set_silent(node, silent.contains(node));
+    }
+    services.silent_names = silent;
+}
+
+fn desired_table(world: &World) -> Option<Options> {
+    if !has_services(world) || !world.local.is_ready() {
+        return None;
+    }
+    let services = &world.services;
+    let is_needed =
+        if world.workloads.reports_own_pods() { services.is_listed } else { services.proxy.has_frontends() };
+    if !is_needed {
+        return None;
+    }
+    Some(Options {
+        timeouts: services.proxy.timeouts().to_vec(),
+        has_loopback: services.shared.allows_loopback() && services.proxy.node_ports().next().is_some(),
+    })
 }

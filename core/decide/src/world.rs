@@ -55,7 +55,7 @@ impl World {
     /// Applies an update. Returns the scopes to decide again and the records to write to the journal.
     ///
     /// # Errors
-    /// Only [`Update::Attach`] can be refused. The World is unchanged in that case.
+    /// Only [`Update::Attach`] and [`Update::HostPorts`] can be refused. The World is unchanged in that case.
     pub fn apply(&mut self, update: Update) -> Result<Effects, Refused> {
         self.services.note_update(&update);
         apply::dispatch(self, update).map(|effects| self.services.note_effects(effects))

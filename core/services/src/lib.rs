@@ -2,17 +2,23 @@
 //!
 //! A [`Catalog`] holds [`Service`]s and their [`EndpointSlice`]s. A [`ServiceProxy`] derives from it how one node treats each
 //! frontend. [`assignment`] and [`load_balancer`] choose addresses and ports, and [`election`] chooses the node that
-//! answers ARP and NDP for an address.
+//! answers ARP and NDP for an address. [`node_ports`] decides which ports other programs keep. [`affinity`] and
+//! [`stale_flows`] decide what the kernel must forget when an endpoint goes away.
 
+pub mod affinity;
 pub mod assignment;
 mod catalog;
 pub mod election;
+#[cfg(test)]
+mod fixtures;
 pub mod labels;
 pub mod load_balancer;
+pub mod node_ports;
 mod proxy;
 mod selection;
 mod service;
 mod slice;
+pub mod stale_flows;
 
 pub use catalog::Catalog;
 pub use proxy::{Conflict, NodeSettings, ServiceProxy};

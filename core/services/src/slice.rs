@@ -49,6 +49,12 @@ pub struct Endpoint {
     pub for_zones: Box<[String]>,
 }
 
+impl Endpoint {
+    pub fn is_ready_on(&self, node: &str) -> bool {
+        self.readiness == Readiness::Ready && self.node.as_deref() == Some(node)
+    }
+}
+
 /// Whether an endpoint gets connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Readiness {

@@ -10,6 +10,8 @@
 //!
 //! - Mesh nodes keep working, whatever a hostile member sends.
 //!
+//! - Only a trusted resolver's DNS answer allows an address, whatever packets a pod receives.
+//!
 //! - A proxy's path prefix rule admits only paths below the prefix, however a client encodes the path.
 //!
 //! Run as plain tests, they try the seeds in `__fuzz__` and random bytes. To run coverage-guided fuzzing on a single test, use
@@ -28,6 +30,7 @@
 
 mod bgp;
 mod handshake;
+mod lookups;
 mod mesh;
 mod paths;
 mod tunnel;

@@ -45,7 +45,8 @@ impl Capture {
     /// Starts to copy answers.
     pub(super) fn start(learner: &Arc<Learner>, saved: SavedLookups) -> anyhow::Result<Capture> {
         let copies = PacketLog::open(LOG_GROUP)?;
-        let (table, fd) = (TemporaryTable::create(&lookups::table())?, copies.as_fd().try_clone_to_owned()?);
+        let table = TemporaryTable::create(&lookups::table())?;
+        let fd = copies.as_fd().try_clone_to_owned()?;
         let own = learner.clone();
         let copier = Worker::start("dns-copies", move |stop| read_copies(&own, &fd, &saved, stop))?;
         let mut state = learner.lock();
@@ -61,16 +62,17 @@ impl Capture {
         }
         let queue = PacketQueue::open(QUEUE)
             .context("the kernel lacks the module nfnetlink_queue, or another program uses the queue")?;
-        let table = &mut self.table;
-        (table.put_chain(lookups::hold_chain(Statement::Queue)))
-            .or_else(|_| table.put_chain(lookups::hold_chain(Statement::XtablesQueue)))
-            .context("the kernel has neither the module nft_queue nor xt_NFQUEUE")?;
+        if self.table.put_chain(lookups::hold_chain(Statement::Queue)).is_err() {
+            let chain = lookups::hold_chain(Statement::XtablesQueue);
+            self.table
+                .put_chain(chain)
+                .context("the kernel has neither the module nft_queue nor xt_NFQUEUE")?;
+        }
         let own = learner.clone();
-        self.holder = Some(Worker::start("dns-answers", move |stop| hold_answers(&own, queue, stop))?);
-        anyhow::ensure!(learner.lock().messenger.send(Message::Heartbeat), {
-            self.holder = None;
-            "the agent's packets to 127.0.0.1 do not reach its own rules"
-        });
+        let holder = Worker::start("dns-answers", move |stop| hold_answers(&own, queue, stop))?;
+        let has_arrived = learner.lock().messenger.send(Message::Heartbeat);
+        anyhow::ensure!(has_arrived, "the agent's packets to 127.0.0.1 do not reach its own rules");
+        self.holder = Some(holder);
         Ok(())
     }
 
@@ -95,7 +97,9 @@ impl Worker {
 impl Drop for Worker {
     fn drop(&mut self) {
         drop(self.stop.take());
-        self.thread.take().map(JoinHandle::join);
+        if let Some(thread) = self.thread.take() {
+            thread.join().ok();
+        }
     }
 }
 
@@ -109,7 +113,8 @@ fn wait(socket: BorrowedFd<'_>, stop: &PipeReader, until: Instant) -> bool {
 
 fn hold_answers(learner: &Learner, mut queue: PacketQueue, stop: &PipeReader) {
     let learn = |packet: &[u8]| learner.lock().change(|table, now, send| table.observe(packet, now, send));
-    let (mut next_beat, lost_before) = (Instant::now(), learner.lock().not_held);
+    let mut next_beat = Instant::now();
+    let lost_before = learner.lock().not_held;
     while wait(queue.as_fd(), stop, next_beat) {
         queue.read(learn);
         if Instant::now() >= next_beat {
@@ -127,7 +132,8 @@ fn hold_answers(learner: &Learner, mut queue: PacketQueue, stop: &PipeReader) {
 }
 
 fn read_copies(learner: &Learner, socket: &OwnedFd, saved: &SavedLookups, stop: &PipeReader) {
-    let (mut next_save, mut next_sweep) = (Instant::now() + SAVE_INTERVAL, Instant::now() + SWEEP_INTERVAL);
+    let mut next_save = Instant::now() + SAVE_INTERVAL;
+    let mut next_sweep = Instant::now() + SWEEP_INTERVAL;
     let mut saved_version = 0;
     // Runs a task, and returns the time of its next run.
     let run = |interval: Duration, task: &mut dyn FnMut()| {

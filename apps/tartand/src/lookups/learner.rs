@@ -56,7 +56,10 @@ impl State {
     pub(super) fn change(&mut self, change: impl FnOnce(&mut LookupTable, u64, Sender<'_>)) {
         let State { table, messenger, refused, .. } = self;
         change(table, now_ms(), &mut |message| {
-            *refused += u64::from(!messenger.send(message) && matches!(message, Message::Allow(_)));
+            let has_arrived = messenger.send(message);
+            if !has_arrived && matches!(message, Message::Allow(_)) {
+                *refused += 1;
+            }
         });
     }
 

@@ -3,6 +3,7 @@
 
 mod capture;
 mod learner;
+mod misses;
 mod saved;
 
 use std::collections::BTreeSet;
@@ -11,10 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tartan_dataplane::Row;
-use tartan_dataplane::lookups::MAX_PACKETS_PER_SECOND;
 use tartan_decide::{LookupHandle, Scope, Update, World, query};
 use tartan_kernel::{Kernel, Messenger};
-use tartan_lookups::{LookupTable, MAX_PER_CLIENT};
+use tartan_lookups::LookupTable;
 use tartan_model::Code;
 use tartan_reconcile::OutOfSync;
 use tracing::warn;
@@ -24,14 +24,13 @@ use crate::monitor::{Conditions, Context, Monitored, Samples};
 use crate::state::NodeState;
 use capture::Capture;
 use learner::{Learner, now_ms};
+use misses::{MissReason, Misses};
 use saved::SavedLookups;
 
 /// Delay before a failed start is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a missed or untrusted answer is reported.
 const WARNING_TIME_MS: u64 = 600_000;
-/// The reasons for which an answer or an address can be missed, as the metric labels them.
-const MISS_REASONS: [&str; 4] = ["rate", "buffer", "evicted", "refused"];
 
 #[derive(Default)]
 pub(crate) struct Lookups {
@@ -46,8 +45,7 @@ pub(crate) struct Lookups {
     policy_table: u64,
     /// The version of the lookups that the flow log has seen.
     version: u64,
-    /// The counts for [`MISS_REASONS`], and the time at which each last grew.
-    missed: [(u64, Option<u64>); 4],
+    misses: Misses,
 }
 
 impl Lookups {
@@ -96,15 +94,19 @@ impl Lookups {
         let Some((learner, saved)) = self.learner.clone() else { return };
         if world.local.in_sync() && self.retry_at.is_none() {
             let failure = self.capture(&learner, saved, world).err().map(|error| format!("{error:#}"));
-            if let Some(failure) = failure.as_ref().filter(|_| failure != self.failure) {
-                warn!("pods' DNS answers are not read: {failure}");
+            if let Some(message) = &failure {
+                if failure != self.failure {
+                    warn!("pods' DNS answers are not read: {message}");
+                }
+                self.retry_at = Some(now + RETRY_INTERVAL);
             }
-            self.retry_at = failure.is_some().then(|| now + RETRY_INTERVAL);
             self.failure = failure;
         }
         // Without the queue, a first connection would pass or fail by chance.
         if self.failure.is_some() {
-            clients.values_mut().for_each(|client| client.sets.clear());
+            for client in clients.values_mut() {
+                client.sets.clear();
+            }
         }
         let mut state = learner.lock_current();
         state.failure = self.failure_of_rules();
@@ -119,8 +121,10 @@ impl Lookups {
             self.capture = None;
             return Ok(());
         }
-        let capture = self.capture.take().map_or_else(|| Capture::start(learner, saved), Ok)?;
-        let capture = self.capture.insert(capture);
+        let capture = match &mut self.capture {
+            Some(capture) => capture,
+            None => self.capture.insert(Capture::start(learner, saved)?),
+        };
         if self.has_rules {
             return capture.hold(learner);
         }
@@ -135,8 +139,8 @@ impl Lookups {
         let is_policy = |(_, missing): &(_, OutOfSync)| matches!(missing.row, Row::Policy(_));
         let keeps_former_rules = has_former_rules && sync.view().all_out_of_sync().iter().any(is_policy);
         learner.lock().table.keeps_former_rules = keeps_former_rules;
-        if let Some(kernel) =
-            sync.kernel().real().filter(|kernel| kernel.policy_table_version() != self.policy_table)
+        if let Some(kernel) = sync.kernel().real()
+            && kernel.policy_table_version() != self.policy_table
             && let Ok(found) = kernel.learned_addresses()
         {
             self.policy_table = kernel.policy_table_version();
@@ -146,31 +150,42 @@ impl Lookups {
 
     /// Returns true if an address has got another name since the last call.
     pub(crate) fn take_changed(&mut self) -> bool {
-        let Some((learner, _)) = self.learner.as_ref().filter(|_| self.capture.is_some()) else {
+        let Some((learner, _)) = &self.learner else { return false };
+        if self.capture.is_none() {
             return false;
-        };
-        let version = learner.lock_current().table.counters().version;
-        std::mem::replace(&mut self.version, version) != version
+        }
+        let seen = self.version;
+        self.version = learner.lock_current().table.counters().version;
+        self.version != seen
     }
 
     /// Reads the counters of missed answers, if a query needs them.
     pub(crate) fn refresh(&mut self, needs: Needs) {
-        let Some(((learner, _), capture)) = self.learner.as_ref().zip(self.capture.as_mut()) else { return };
+        let Some((learner, _)) = &self.learner else { return };
+        let Some(capture) = &mut self.capture else { return };
         if !needs.kernel && !needs.denials {
             return;
         }
-        let (skipped, state) = (capture.skipped(), learner.lock());
-        let (counters, lost_copies) =
-            (state.table.counters(), state.copies.as_ref().map_or(0, |it| it.lost()));
-        let counts =
-            [skipped + counters.over_budget, state.not_held + lost_copies, counters.evicted, state.refused];
-        for (known, count) in self.missed.iter_mut().zip(counts).filter(|((known, _), count)| count > known) {
-            *known = (count, Some(now_ms()));
+        let skipped = capture.skipped();
+        let state = learner.lock();
+        let counters = state.table.counters();
+        let lost_copies = state.copies.as_ref().map_or(0, |copies| copies.lost());
+        for reason in MissReason::ALL {
+            let count = match reason {
+                MissReason::Rate => skipped + counters.over_budget,
+                MissReason::Buffer => state.not_held + lost_copies,
+                MissReason::Evicted => counters.evicted,
+                MissReason::Refused => state.refused,
+            };
+            self.misses.record(reason, count, now_ms());
         }
     }
 
     fn failure_of_rules(&self) -> Option<String> {
-        let failure = self.failure.as_ref().filter(|_| self.has_rules)?;
+        if !self.has_rules {
+            return None;
+        }
+        let failure = self.failure.as_ref()?;
         Some(format!(
             "rules by DNS name deny new addresses, because the agent cannot hold DNS answers: {failure}"
         ))
@@ -180,31 +195,28 @@ impl Lookups {
 impl Monitored for Lookups {
     fn conditions(&self, Context { world, .. }: &Context<'_>, out: &mut Conditions) {
         out.add_each(Code::DnsAnswersNotHeld, self.failure_of_rules());
-        if let Some(failure) =
-            self.failure.as_ref().filter(|_| !self.has_rules && query::logged_ranges(world).is_ok())
-        {
-            out.add(Code::DnsAnswersMissed, format!("the flow log shows no DNS names: {failure}"));
+        if !self.has_rules {
+            if let Some(failure) = &self.failure
+                && query::logged_ranges(world).is_ok()
+            {
+                out.add(Code::DnsAnswersMissed, format!("the flow log shows no DNS names: {failure}"));
+            }
+            return;
         }
-        let Some((learner, _)) = self.learner.as_ref().filter(|_| self.has_rules) else { return };
+        let Some((learner, _)) = &self.learner else { return };
         let is_recent = |time: u64| now_ms() < time + WARNING_TIME_MS;
-        let causes = [
-            format!(
-                "a pod has made more than {MAX_PACKETS_PER_SECOND} lookups a second, or received too large answers"
-            ),
-            "DNS answers arrived faster than the agent could read them".into(),
-            format!(
-                "a pod has looked up more than {MAX_PER_CLIENT} addresses, or all pods too many, so the oldest were dropped"
-            ),
-            "the kernel did not take an address".into(),
-        ];
-        for (cause, _) in causes.iter().zip(self.missed).filter(|(_, (_, at))| at.is_some_and(is_recent)) {
-            out.add(
-                Code::DnsAnswersMissed,
-                format!("rules by DNS name may have denied allowed connections: {cause}"),
-            );
+        for reason in MissReason::ALL {
+            if self.misses.grown_at_ms(reason).is_some_and(is_recent) {
+                let cause = reason.description();
+                out.add(
+                    Code::DnsAnswersMissed,
+                    format!("rules by DNS name may have denied allowed connections: {cause}"),
+                );
+            }
         }
         let untrusted = learner.lock().table.counters().untrusted;
-        if let Some((_, client, resolver)) = untrusted.filter(|(time, ..)| is_recent(*time))
+        if let Some((time, client, resolver)) = untrusted
+            && is_recent(time)
             && let Some(pod) = query::local_pod_at(world, client)
             && query::lookup_clients(world)
                 .get(&client)
@@ -219,18 +231,21 @@ impl Monitored for Lookups {
     }
 
     fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
-        let (answers, size) = self.learner.as_ref().map_or((0, 0), |(learner, _)| {
+        let mut answers = 0;
+        let mut size = 0;
+        if let Some((learner, _)) = &self.learner {
             let state = learner.lock();
-            (state.table.counters().answers, state.table.size())
-        });
+            answers = state.table.counters().answers;
+            size = state.table.size();
+        }
         out.counter("lookup_answers", "DNS answers with addresses that pods have received", &[], answers);
         out.gauge("lookup_addresses", "Addresses that the agent remembers from pods' DNS lookups", &[], size);
-        for (reason, (count, _)) in MISS_REASONS.into_iter().zip(self.missed) {
+        for reason in MissReason::ALL {
             out.counter(
                 "lookup_missed",
                 "DNS packets and addresses that the agent has missed",
-                &[("reason", &reason)],
-                count,
+                &[("reason", &reason.label())],
+                self.misses.count(reason),
             );
         }
     }

@@ -52,8 +52,13 @@ fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
 
 impl Announcer {
     pub(super) fn set_service(&mut self, name: &ObjectName, addresses: Vec<LinkAddress>) {
-        self.has_changed |= self.addresses.remove(name).unwrap_or_default() != addresses;
-        self.addresses.extend((!addresses.is_empty()).then(|| (name.clone(), addresses)));
+        let old = self.addresses.remove(name).unwrap_or_default();
+        if old != addresses {
+            self.has_changed = true;
+        }
+        if !addresses.is_empty() {
+            self.addresses.insert(name.clone(), addresses);
+        }
     }
 
     pub(super) fn links(&self) -> BTreeSet<(IfName, Family)> {
@@ -66,33 +71,36 @@ impl Announcer {
         have_nodes_changed: bool,
         node_names: impl FnOnce() -> BTreeMap<IpAddr, String>,
     ) {
-        if !is_active {
-            self.has_changed |= !std::mem::take(&mut self.addresses).is_empty();
+        if !is_active && !self.addresses.is_empty() {
+            self.addresses.clear();
+            self.has_changed = true;
         }
         let is_new = self.shared.is_none();
         if self.addresses.is_empty() && is_new {
             // A previous agent may have answered for an address that no longer exists.
-            if !std::mem::replace(&mut self.has_cleared, true)
+            if !self.has_cleared
                 && let Err(error) = AddressProxy::clear()
             {
                 warn!("cannot delete the proxy entries of former LoadBalancer addresses: {error}");
             }
+            self.has_cleared = true;
             return;
         }
         let shared = self.shared.get_or_insert_default();
         let mut inputs = lock(shared);
-        if std::mem::take(&mut self.has_changed) || is_new {
+        if self.has_changed || is_new {
+            self.has_changed = false;
             inputs.addresses = Some(self.addresses.values().flatten().cloned().collect());
         }
         if have_nodes_changed || is_new {
             inputs.node_names = Some(node_names());
         }
+        if !is_new {
+            return;
+        }
         let shared = Arc::downgrade(shared);
-        if is_new
-            && let Err(error) = thread::Builder::new()
-                .name("announcer".into())
-                .spawn(move || Elections::default().run(&shared))
-        {
+        let run = move || Elections::default().run(&shared);
+        if let Err(error) = thread::Builder::new().name("announcer".into()).spawn(run) {
             inputs.failure = Some(error.to_string());
         }
     }
@@ -103,17 +111,18 @@ impl Announcer {
 
     /// Returns the number of addresses for which this node answers.
     pub(super) fn held(&self) -> usize {
-        self.shared
-            .as_ref()
-            .map_or(0, |shared| lock(shared).outcomes.values().filter(|it| it.is_holder).count())
+        let Some(shared) = &self.shared else { return 0 };
+        lock(shared).outcomes.values().filter(|it| it.is_holder).count()
     }
 
     pub(super) fn conditions(&self, out: &mut Conditions) {
         let Some(shared) = self.shared.as_deref().map(lock) else { return };
-        out.add_each(
-            Code::ServiceHostSetupFailed,
-            shared.failure.iter().map(|error| format!("cannot answer for LoadBalancer addresses: {error}")),
-        );
+        if let Some(error) = &shared.failure {
+            out.add(
+                Code::ServiceHostSetupFailed,
+                format!("cannot answer for LoadBalancer addresses: {error}"),
+            );
+        }
         for (name, address) in
             self.addresses.iter().flat_map(|(name, all)| all.iter().map(move |it| (name, it.address)))
         {
@@ -151,11 +160,15 @@ struct Elections {
 
 impl Elections {
     fn run(mut self, shared: &Weak<Mutex<Shared>>) {
-        let (start, mut failure) = (Instant::now(), None);
+        let start = Instant::now();
+        let mut failure = None;
         while let Some(shared) = shared.upgrade() {
             let mut inputs = lock(&shared);
-            (inputs.outcomes, inputs.failure) = (self.outcomes(start.elapsed()), failure);
-            self.node_names = inputs.node_names.take().unwrap_or(self.node_names);
+            inputs.outcomes = self.outcomes(start.elapsed());
+            inputs.failure = failure;
+            if let Some(names) = inputs.node_names.take() {
+                self.node_names = names;
+            }
             if let Some(addresses) = inputs.addresses.take() {
                 self.addresses = addresses.into_iter().map(|it| (it.address, it)).collect();
             }
@@ -170,45 +183,60 @@ impl Elections {
     }
 
     fn step(&mut self, start: Instant) -> Result<(), KernelError> {
-        let Some(name) = self.addresses.values().next().map(|it| &it.link) else {
+        let Some(name) = self.addresses.values().next().map(|it| it.link.clone()) else {
             self.elections.clear();
-            self.link.take().map(|_| AddressProxy::clear()).transpose()?;
+            if self.link.take().is_some() {
+                AddressProxy::clear()?;
+            }
             thread::sleep(TICK * 4);
             return Ok(());
         };
-        let mut link = self.link.take().filter(|(open, _)| open == name).map(|(_, proxy)| proxy);
-        let has_carrier = link.as_mut().and_then(AddressProxy::has_carrier);
-        let (mut proxy, has_carrier) = match link.zip(has_carrier) {
-            Some(open) => open,
-            None => {
-                let mut proxy = AddressProxy::open(name)?;
-                let has_carrier = proxy.has_carrier() == Some(true);
-                self.refresh_at = Duration::ZERO;
-                (proxy, has_carrier)
-            }
-        };
-        let (name, now) = (name.clone(), start.elapsed());
+        let (mut proxy, has_carrier) = self.take_link(&name)?;
+        let now = start.elapsed();
         if now >= self.refresh_at {
-            (self.held, self.refresh_at) = (proxy.addresses()?, now + REFRESH_INTERVAL);
-            if self
-                .elections
-                .values()
-                .flat_map(Election::other_holders)
-                .any(|mac| !self.nodes.contains_key(&mac))
-            {
-                let nodes = proxy
-                    .neighbors()
-                    .into_iter()
-                    .filter(|(address, _)| self.node_names.contains_key(address));
-                self.nodes.extend(nodes.map(|(address, mac)| (mac, address)));
-            }
+            self.held = proxy.addresses()?;
+            self.refresh_at = now + REFRESH_INTERVAL;
+            self.identify_holders(&mut proxy);
         }
         self.poll(&mut proxy, has_carrier, now)?;
-        while let Some(left) = (now + TICK).checked_sub(start.elapsed()).filter(|left| left.as_millis() > 0) {
-            proxy.receive(left).into_iter().for_each(|heard| self.take(heard, start.elapsed()));
+        loop {
+            let left = (now + TICK).saturating_sub(start.elapsed());
+            if left.as_millis() == 0 {
+                break;
+            }
+            for heard in proxy.receive(left) {
+                self.take(heard, start.elapsed());
+            }
         }
         self.link = Some((name, proxy));
         Ok(())
+    }
+
+    /// Returns the sockets for a link, and whether it has a carrier. Opens them again if the link was replaced.
+    fn take_link(&mut self, name: &IfName) -> Result<(AddressProxy, bool), KernelError> {
+        if let Some((open, mut proxy)) = self.link.take()
+            && open == *name
+            && let Some(has_carrier) = proxy.has_carrier()
+        {
+            return Ok((proxy, has_carrier));
+        }
+        let mut proxy = AddressProxy::open(name)?;
+        let has_carrier = proxy.has_carrier() == Some(true);
+        self.refresh_at = Duration::ZERO;
+        Ok((proxy, has_carrier))
+    }
+
+    /// Looks for unknown holders in the kernel's neighbor table.
+    fn identify_holders(&mut self, proxy: &mut AddressProxy) {
+        let mut holders = self.elections.values().flat_map(Election::other_holders);
+        if holders.all(|mac| self.nodes.contains_key(&mac)) {
+            return;
+        }
+        for (address, mac) in proxy.neighbors() {
+            if self.node_names.contains_key(&address) {
+                self.nodes.insert(mac, address);
+            }
+        }
     }
 
     fn poll(
@@ -234,12 +262,13 @@ impl Elections {
             let messages = election.poll(has_carrier, now);
             if election.is_holder() != was_holder {
                 proxy.set(*address, !was_holder)?;
-                info!(
-                    "this node {} for the LoadBalancer address {address}",
-                    if was_holder { "no longer answers" } else { "answers" }
-                );
-                self.held.remove(address);
-                self.held.extend((!was_holder).then_some(*address));
+                if was_holder {
+                    info!("this node no longer answers for the LoadBalancer address {address}");
+                    self.held.remove(address);
+                } else {
+                    info!("this node answers for the LoadBalancer address {address}");
+                    self.held.insert(*address);
+                }
             }
             for message in messages {
                 match message {
@@ -264,9 +293,9 @@ impl Elections {
             }
             Heard::Answer { address, mac } => {
                 let node = self.nodes.get(&mac).and_then(|address| self.node_names.get(address));
-                self.elections
-                    .entry(address)
-                    .and_modify(|election| election.heard(mac, node.map(String::as_str), now));
+                if let Some(election) = self.elections.get_mut(&address) {
+                    election.heard(mac, node.map(String::as_str), now);
+                }
             }
         }
     }
@@ -279,17 +308,23 @@ impl Elections {
                 .cloned()
                 .unwrap_or_else(|| mac.to_string())
         };
-        let outcome = |(address, election): (&IpAddr, &Election)| {
-            let own = self.addresses.get(address).and_then(|it| self.node_names.get(&it.own.address()));
-            let holders = election
-                .other_holders()
-                .map(name)
-                .chain(own.filter(|_| election.is_holder()).cloned())
-                .collect();
-            let (is_unsettled, has_candidates) =
-                (election.is_unsettled(now) || election.is_foreign(now), election.ballot.has_candidates());
-            (*address, Outcome { holders, is_holder: election.is_holder(), is_unsettled, has_candidates })
-        };
-        self.elections.iter().map(outcome).collect()
+        let mut outcomes = BTreeMap::new();
+        for (address, election) in &self.elections {
+            let mut holders: Vec<String> = election.other_holders().map(name).collect();
+            if election.is_holder()
+                && let Some(link) = self.addresses.get(address)
+                && let Some(own) = self.node_names.get(&link.own.address())
+            {
+                holders.push(own.clone());
+            }
+            let outcome = Outcome {
+                holders,
+                is_holder: election.is_holder(),
+                is_unsettled: election.is_unsettled(now) || election.is_foreign(now),
+                has_candidates: election.ballot.has_candidates(),
+            };
+            outcomes.insert(*address, outcome);
+        }
+        outcomes
     }
 }

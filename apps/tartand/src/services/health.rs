@@ -70,22 +70,34 @@ impl HealthPorts {
 
     pub(super) fn note(&mut self, name: &ObjectName, checks: Vec<(Listener, usize)>) {
         let services = &mut lock(&self.facts).services;
-        self.has_changed |=
-            services.extract_if(.., |_, (other, _)| other == name).count() > 0 || !checks.is_empty();
-        services
-            .extend(checks.into_iter().map(|(listener, endpoints)| (listener, (name.clone(), endpoints))));
+        let removed = services.extract_if(.., |_, (other, _)| other == name).count();
+        if removed > 0 || !checks.is_empty() {
+            self.has_changed = true;
+        }
+        for (listener, endpoints) in checks {
+            services.insert(listener, (name.clone(), endpoints));
+        }
     }
 
     pub(super) fn settle(&mut self, is_active: bool, is_current: bool, is_draining: bool, now: Instant) {
         let mut facts = lock(&self.facts);
-        (facts.current_at, facts.is_draining) =
-            (if is_current { now } else { facts.current_at }, is_draining);
-        let is_due = self.check_at.map_or(is_active, |at| now >= at || !is_active);
-        if !std::mem::take(&mut self.has_changed) && !is_due {
+        if is_current {
+            facts.current_at = now;
+        }
+        facts.is_draining = is_draining;
+        let is_due = match self.check_at {
+            Some(at) => now >= at || !is_active,
+            None => is_active,
+        };
+        if !self.has_changed && !is_due {
             return;
         }
-        let wanted: Vec<Listener> =
-            facts.services.keys().copied().chain([NODE_PORT]).filter(|_| is_active).collect();
+        self.has_changed = false;
+        let mut wanted: Vec<Listener> = Vec::new();
+        if is_active {
+            wanted.extend(facts.services.keys());
+            wanted.push(NODE_PORT);
+        }
         // Stopping a server waits for its handlers, which need the lock.
         drop(facts);
         self.servers.retain(|port, server| wanted.contains(port) && server.is_ok());
@@ -96,7 +108,7 @@ impl HealthPorts {
             };
             self.servers.entry(listener).or_insert_with(|| listen(listener).and_then(serve));
         }
-        self.check_at = is_active.then(|| now + INTERVAL);
+        self.check_at = if is_active { Some(now + INTERVAL) } else { None };
     }
 }
 
@@ -110,13 +122,14 @@ fn listen((port, family): Listener) -> io::Result<TcpListener> {
         socket.bind(&SocketAddr::new(address, port).into())?;
         socket.listen(128).map(|()| socket.into())
     };
-    let (ipv4, ipv6) = (|| on(Ipv4Addr::UNSPECIFIED.into()), || on(Ipv6Addr::UNSPECIFIED.into()));
     match family {
-        Some(Family::Ipv4) => ipv4(),
-        Some(Family::Ipv6) => ipv6(),
-        None => {
-            ipv6().or_else(|error| if error.kind() == ErrorKind::AddrInUse { Err(error) } else { ipv4() })
-        }
+        Some(Family::Ipv4) => on(Ipv4Addr::UNSPECIFIED.into()),
+        Some(Family::Ipv6) => on(Ipv6Addr::UNSPECIFIED.into()),
+        None => match on(Ipv6Addr::UNSPECIFIED.into()) {
+            // The kernel may lack IPv6.
+            Err(error) if error.kind() != ErrorKind::AddrInUse => on(Ipv4Addr::UNSPECIFIED.into()),
+            outcome => outcome,
+        },
     }
 }
 

@@ -39,7 +39,10 @@ pub(crate) fn remove_rules() -> Result<RemovedRules, Failure> {
     };
     let has_legacy = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"].iter().any(has_table);
     let has_ipvs = nix::net::if_::if_nametoindex("kube-ipvs0").is_ok();
-    let note = (has_ipvs || has_legacy && removed == 0)
-        .then(|| "rules in iptables-legacy and IPVS are not removed; reboot the node to remove them".into());
+    let mut note = None;
+    if has_ipvs || has_legacy && removed == 0 {
+        note =
+            Some("rules in iptables-legacy and IPVS are not removed; reboot the node to remove them".into());
+    }
     Ok(RemovedRules { removed, note })
 }

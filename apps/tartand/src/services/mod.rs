@@ -1,7 +1,6 @@
 //! The work for Services that is not a matter of desired kernel objects: ports, sysctls, stale conntrack entries, health
 //! checks, and answering for LoadBalancer addresses.
 
-mod affinity;
 mod announcer;
 mod health;
 pub(crate) mod kube_proxy;
@@ -16,13 +15,15 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use tartan_decide::{Scope, ServiceUpdate, Update, World, query};
+use tartan_kernel::Kernel;
 use tartan_model::{Code, ObjectName};
+use tartan_services::affinity::AffinityCleanup;
+use tracing::warn;
 
 use crate::kernel::{KernelSync, Needs, NodeKernel};
 use crate::monitor::{Conditions, Context, Monitored, Samples};
 use crate::poll::PollSet;
 use crate::state::NodeState;
-use affinity::Affinities;
 use announcer::Announcer;
 use health::HealthPorts;
 use node_ports::NodePorts;
@@ -39,7 +40,7 @@ pub(crate) struct Services {
     node_ports: NodePorts,
     sysctls: Sysctls,
     stale_flows: StaleFlows,
-    affinities: Affinities,
+    affinities: AffinityCleanup,
     announcer: Announcer,
     health: HealthPorts,
     kube_proxy_runs: bool,
@@ -54,7 +55,7 @@ impl Services {
         busy_ports_file: Option<PathBuf>,
         now: Instant,
     ) -> anyhow::Result<Services> {
-        let is_loaded = kernel.real().is_some_and(tartan_kernel::Kernel::has_services_table);
+        let is_loaded = kernel.real().is_some_and(Kernel::has_services_table);
         state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
         Ok(Services {
             is_in_kubernetes,
@@ -64,7 +65,7 @@ impl Services {
             node_ports: NodePorts::new(busy_ports_file, now),
             sysctls: Sysctls::default(),
             stale_flows: StaleFlows::new(now)?,
-            affinities: Affinities::default(),
+            affinities: AffinityCleanup::default(),
             announcer: Announcer::default(),
             health: HealthPorts::new(now),
             kube_proxy_runs: false,
@@ -89,10 +90,11 @@ impl Services {
         kernel: &mut KernelSync<impl NodeKernel>,
         now: Instant,
     ) {
-        let is_cleared = kernel.is_cleared();
-        let Some(kernel) = kernel.kernel().real().filter(|_| state.world().local.in_sync()) else {
+        if !state.world().local.in_sync() {
             return;
-        };
+        }
+        let is_cleared = kernel.is_cleared();
+        let Some(kernel) = kernel.kernel().real() else { return };
         let concerns_ports = dirty.iter().any(|scope| matches!(scope, Scope::Services | Scope::Service(_)));
         if !self.is_in_kubernetes
             && let Some(busy) = self.node_ports.hold(state.world(), concerns_ports, now)
@@ -100,13 +102,15 @@ impl Services {
             state.apply(Update::Services(ServiceUpdate::BusyPorts(busy)));
             dirty.extend(state.take_dirty());
         }
-        self.sysctls.release(kernel, state.world().services.table().filter(|_| !is_cleared));
-        self.have_nodes_changed |= dirty.iter().any(|scope| matches!(scope, Scope::Node | Scope::Peer(_)));
-        self.changed.extend(
-            dirty
-                .iter()
-                .filter_map(|scope| if let Scope::Service(name) = scope { Some(name.clone()) } else { None }),
-        );
+        let table = if is_cleared { None } else { state.world().services.table() };
+        self.sysctls.release(kernel, table);
+        for scope in dirty.iter() {
+            if let Scope::Service(name) = scope {
+                self.changed.insert(name.clone());
+            } else if matches!(scope, Scope::Node | Scope::Peer(_)) {
+                self.have_nodes_changed = true;
+            }
+        }
     }
 
     /// Does what must follow the kernel's changes.
@@ -124,27 +128,43 @@ impl Services {
         if is_loaded != state.world().services.is_loaded() {
             state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
         }
-        let (world, changed) = (state.world(), mem::take(&mut self.changed));
-        for name in changed.iter().filter(|_| self.is_in_kubernetes) {
-            self.health.note(name, query::health_checks(world, name));
+        let world = state.world();
+        for name in mem::take(&mut self.changed) {
+            if self.is_in_kubernetes {
+                self.health.note(&name, query::health_checks(world, &name));
+            }
+            self.unloaded.insert(name);
         }
-        self.unloaded.extend(changed);
-        for name in self
-            .unloaded
-            .extract_if(.., |name| sync.view().out_of_sync(&Scope::Service(name.clone())).is_empty())
-        {
+        let is_in_kernel =
+            |name: &ObjectName| sync.view().out_of_sync(&Scope::Service(name.clone())).is_empty();
+        for name in self.unloaded.extract_if(.., is_in_kernel) {
             let balancers = if is_active { world.services.proxy().balancers(&name).0 } else { Vec::new() };
             self.stale_flows.note(&name, &balancers);
             self.affinities.note(&name, &balancers, now);
             self.announcer.set_service(&name, query::link_addresses(world, &name));
         }
-        self.announcer.settle(is_active, mem::take(&mut self.have_nodes_changed), || node_names(world));
+        self.announcer.settle(is_active, self.have_nodes_changed, || node_names(world));
+        self.have_nodes_changed = false;
         let is_current = is_loaded && self.unloaded.is_empty();
         self.health.settle(is_loaded && self.is_in_kubernetes, is_current, world.services.is_draining(), now);
         let Some(kernel) = sync.kernel().real() else { return };
-        self.sysctls.set(kernel, world.services.table().filter(|_| is_loaded), &self.announcer.links());
-        self.affinities.settle(kernel, is_loaded, now);
+        let table = if is_loaded { world.services.table() } else { None };
+        self.sysctls.set(kernel, table, &self.announcer.links());
+        self.clean_affinities(kernel, is_loaded, now);
         self.stale_flows.settle(kernel, world, now);
+    }
+
+    fn clean_affinities(&mut self, kernel: &mut Kernel, has_table: bool, now: Instant) {
+        let Some(valid) = self.affinities.begin(now) else { return };
+        if !has_table {
+            return;
+        }
+        let start = Instant::now();
+        let outcome = kernel.retain_affinities(&valid);
+        if let Err(error) = &outcome {
+            warn!("cannot remove the session affinities of former endpoints: {error}");
+        }
+        self.affinities.end(outcome.is_ok(), now, start.elapsed());
     }
 
     pub(crate) fn refresh(&mut self, needs: Needs, world: &World, kernel: &KernelSync<impl NodeKernel>) {
@@ -180,11 +200,11 @@ impl Monitored for Services {
         } else if self.has_kube_proxy_rules {
             out.add(Code::KubeProxyRulesLeft, "kube-proxy has left rules on this node, which keep deleted node ports open; run: kubectl tartan remove-kube-proxy-rules");
         }
-        let busy_ports = self.health.failures().filter(|_| !self.kube_proxy_runs);
-        out.add_each(
-            Code::ServiceHostSetupFailed,
-            busy_ports.chain(self.sysctls.failures()).chain(self.stale_flows.failure()),
-        );
+        if !self.kube_proxy_runs {
+            out.add_each(Code::ServiceHostSetupFailed, self.health.failures());
+        }
+        out.add_each(Code::ServiceHostSetupFailed, self.sysctls.failures());
+        out.add_each(Code::ServiceHostSetupFailed, self.stale_flows.failure());
         self.announcer.conditions(out);
         let unannounced = query::unannounced_addresses(context.world);
         out.add_each(Code::LoadBalancerNotAnswered, unannounced.into_iter().map(|(_, message)| message));
@@ -192,7 +212,8 @@ impl Monitored for Services {
 
     fn metrics(&self, context: &Context<'_>, out: &mut Samples) {
         let services = &context.world.services;
-        let count = services.table().map_or(0, |_| services.proxy().catalog().services().count());
+        let count =
+            if services.table().is_some() { services.proxy().catalog().services().count() } else { 0 };
         out.gauge("services", "Services that this node implements", &[], count);
         out.gauge(
             "announced_addresses",

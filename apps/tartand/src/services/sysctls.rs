@@ -32,18 +32,24 @@ impl Sysctls {
     /// Restores the sysctls that the table does not need. This precedes its change, because it guards `route_localnet`.
     pub(super) fn release(&mut self, kernel: &mut Kernel, table: Option<&Options>) {
         let changed = self.changed.get_or_insert_with(|| {
+            let mut keys = BTreeSet::from([
+                SysctlKey::TcpTimeoutCloseWait,
+                SysctlKey::RouteAllLocalnet,
+                SysctlKey::ProxyNdp,
+            ]);
             // The fast path restores liberal tracking if an earlier release has set both of these.
-            let is_own = !kernel.has_changed_sysctl(&SysctlKey::TcpIgnoreInvalidRst);
-            let all = [SysctlKey::TcpTimeoutCloseWait, SysctlKey::RouteAllLocalnet, SysctlKey::ProxyNdp];
-            all.into_iter()
-                .chain(is_own.then_some(SysctlKey::TcpBeLiberal))
-                .filter(|key| kernel.has_changed_sysctl(key))
-                .collect()
+            if !kernel.has_changed_sysctl(&SysctlKey::TcpIgnoreInvalidRst) {
+                keys.insert(SysctlKey::TcpBeLiberal);
+            }
+            keys.retain(|key| kernel.has_changed_sysctl(key));
+            keys
         });
         let is_unneeded = |key: &SysctlKey| {
             table.is_none_or(|table| *key == SysctlKey::RouteAllLocalnet && !table.has_loopback)
         };
-        changed.extract_if(.., is_unneeded).for_each(|key| kernel.release_sysctl(&key));
+        for key in changed.extract_if(.., is_unneeded) {
+            kernel.release_sysctl(&key);
+        }
     }
 
     /// `links` has the links and families in which this node may answer for LoadBalancer addresses.
@@ -58,7 +64,9 @@ impl Sysctls {
             // An untranslated segment would make its receiver reset the connection.
             wanted
                 .extend([(SysctlKey::TcpBeLiberal, 1), (SysctlKey::TcpTimeoutCloseWait, CLOSE_WAIT_SECONDS)]);
-            wanted.extend(table.has_loopback.then_some((SysctlKey::RouteAllLocalnet, 1)));
+            if table.has_loopback {
+                wanted.push((SysctlKey::RouteAllLocalnet, 1));
+            }
             for (link, family) in links {
                 match family {
                     Family::Ipv4 => wanted.push((SysctlKey::Ipv4ProxyDelay(link.clone()), 0)),
@@ -76,9 +84,9 @@ impl Sysctls {
             let is_longer =
                 |seconds: u32| sysctl.key == SysctlKey::TcpTimeoutCloseWait && seconds > sysctl.value;
             if !kernel.sysctl_value(&sysctl.key).is_some_and(is_longer) {
-                self.failures.extend(
-                    kernel.set_sysctl(sysctl).err().map(|error| (sysctl.key.clone(), error.to_string())),
-                );
+                if let Err(error) = kernel.set_sysctl(sysctl) {
+                    self.failures.insert(sysctl.key.clone(), error.to_string());
+                }
                 self.changed.get_or_insert_default().insert(sysctl.key.clone());
             }
         }

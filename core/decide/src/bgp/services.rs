@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use tartan_model::{Cidr, InterfaceAddress, Node};
-use tartan_objects::calico::{BgpConfigurationSpec, GLOBAL, IpPool, NODE_PREFIX};
+use tartan_objects::calico::{GLOBAL, IpPool, NODE_PREFIX};
 use tartan_objects::network::Network;
 
 use crate::World;
@@ -16,13 +16,15 @@ const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-exter
 
 /// Returns the ranges of the Services that nodes announce: those of the BGPConfiguration, and the pools for load balancers.
 pub(crate) fn ranges(world: &World) -> Vec<Cidr> {
-    let configured =
-        world.objects.bgp_configuration(GLOBAL).into_iter().flat_map(BgpConfigurationSpec::service_ranges);
-    let pools =
-        world.objects.all::<IpPool>().filter(|_| world.workloads.reports_own_pods() || has_services(world));
-    let pools =
-        pools.filter(|pool| !pool.spec.disable_bgp_export).filter_map(|pool| pool.spec.load_balancer_range());
-    configured.chain(pools).collect()
+    let mut ranges = Vec::new();
+    if let Some(spec) = world.objects.bgp_configuration(GLOBAL) {
+        ranges.extend(spec.service_ranges());
+    }
+    if world.workloads.reports_own_pods() || has_services(world) {
+        let exported = world.objects.all::<IpPool>().filter(|pool| !pool.spec.disable_bgp_export);
+        ranges.extend(exported.filter_map(|pool| pool.spec.load_balancer_range()));
+    }
+    ranges
 }
 
 /// Returns true if a node must not attract traffic from outside. With `spec.services`, the label counts with any value, as
@@ -55,9 +57,10 @@ pub(super) fn announced(world: &World) -> Vec<Cidr> {
         whole.extend(spec.service_load_balancer_ips.iter().map(|range| range.cidr).filter(is_aggregate));
     }
     let is_in = |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.contains(address));
-    let (ranges, services) = (ranges(world), || world.services.exposed());
-    let uncovered = services().flat_map(|it| &it.anywhere).filter(|address| !is_in(&whole, **address));
-    let single = uncovered.chain(services().flat_map(|it| &it.local));
+    let ranges = ranges(world);
+    let anywhere = world.services.exposed().flat_map(|it| &it.anywhere);
+    let local = world.services.exposed().flat_map(|it| &it.local);
+    let single = anywhere.filter(|address| !is_in(&whole, **address)).chain(local);
     let single = single.filter(|address| is_in(&ranges, **address) && on_link(world, **address).is_none());
     let single: Vec<Cidr> = single.map(|address| Cidr::host(*address)).collect();
     [whole, single].concat()

@@ -59,9 +59,8 @@ pub fn wireguard_peers(world: &World) -> WireGuardPeers {
     let mut all = WireGuardPeers::default();
     let Some(own) = world.local.node() else { return all };
     for peer in world.peers.iter().filter(|peer| shared_key(world, peer).is_none()) {
-        let Some((end, underlay)) = peer.wireguard.zip(tartan_paths::tunnel_ends(&own, peer).ok()) else {
-            continue;
-        };
+        let Some(end) = peer.wireguard else { continue };
+        let Ok(underlay) = tartan_paths::tunnel_ends(&own, peer) else { continue };
         if super::why_misdirected(world, peer, &SelectedPath { path: Path::WireGuard, underlay }).is_some() {
             continue;
         }
@@ -74,7 +73,9 @@ pub fn wireguard_peers(world: &World) -> WireGuardPeers {
         all.peers.insert(end.key, settings);
         // Through NAT, the learned endpoint is better than the published one, as long as it works.
         let answers = world.peers.path_state(peer, Path::WireGuard).fault != Some(PathFault::NoAnswer);
-        all.roaming.extend((has_nat && answers).then_some(end.key));
+        if has_nat && answers {
+            all.roaming.insert(end.key);
+        }
         let blocks = world.networks.names().flat_map(|network| world.ipam.served_blocks(network, &peer.id));
         all.allowed.extend(blocks.map(|block| (block, end.key)));
         // A node's connection to a Service can keep the source address that the kernel chose before DNAT.
@@ -95,21 +96,27 @@ pub(super) fn why_no_ipsec(
     (own, peer): (&Node, &Node),
     path: &SelectedPath,
 ) -> Option<Reason> {
-    let (here, there) =
-        own.wireguard.zip(peer.wireguard).filter(|_| network.paths.contains(&Path::WireGuard))?;
-    let cause = match [(own, here), (peer, there)].into_iter().find(|(_, end)| !end.has_ipsec) {
-        Some((node, _)) => format!("the kernel of {} lacks ESP with AES-GCM", node.name),
-        None if tartan_paths::is_translated(own, peer, path.underlay.family) => {
-            "it is not supported through NAT".into()
+    if !network.paths.contains(&Path::WireGuard) {
+        return None;
+    }
+    for (node, end) in [(own, own.wireguard?), (peer, peer.wireguard?)] {
+        if !end.has_ipsec {
+            return Some(Reason::NoIpsec {
+                cause: format!("the kernel of {} lacks ESP with AES-GCM", node.name),
+            });
         }
-        None => return None,
-    };
-    Some(Reason::NoIpsec { cause })
+    }
+    if tartan_paths::is_translated(own, peer, path.underlay.family) {
+        return Some(Reason::NoIpsec { cause: "it is not supported through NAT".into() });
+    }
+    None
 }
 
 /// Returns true if all traffic to a peer takes WireGuard.
 pub(super) fn is_used_for(world: &World, peer: &Node) -> bool {
-    let choice = peer.wireguard.and_then(|_| world.decide(&Scope::Peer(peer.id)).choice);
-    matches!(choice, Some(Choice::Peer(choice))
-        if !choice.routes.is_empty() && choice.routes.iter().all(|routes| routes.selected.path == Path::WireGuard))
+    if peer.wireguard.is_none() {
+        return false;
+    }
+    let Some(Choice::Peer(choice)) = world.decide(&Scope::Peer(peer.id)).choice else { return false };
+    !choice.routes.is_empty() && choice.routes.iter().all(|routes| routes.selected.path == Path::WireGuard)
 }

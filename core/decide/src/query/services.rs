@@ -11,7 +11,7 @@ use tartan_model::{Cidr, Family, Feature, IfName, InterfaceAddress, Node, Object
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::service as stored;
 use tartan_services::election::Ballot;
-use tartan_services::{Readiness, Service, targets};
+use tartan_services::{Catalog, Readiness, Service, targets};
 
 use crate::bgp::carried::Obstacle;
 use crate::bgp::services::{is_excluded, ranges};
@@ -33,9 +33,11 @@ pub struct LinkAddress {
 /// Returns the addresses of a Service that are announced by ARP or NDP on this node's uplink.
 pub fn link_addresses(world: &World, name: &ObjectName) -> Vec<LinkAddress> {
     let proxy = world.services.proxy();
-    let service =
-        proxy.catalog().service(name).filter(|it| world.services.table().is_some() && !it.has_other_proxy);
-    let Some((service, uplink)) = service.zip(world.local.uplink()) else { return Vec::new() };
+    let Some(service) = world.services.served(name) else { return Vec::new() };
+    let Some(uplink) = world.local.uplink() else { return Vec::new() };
+    if service.has_other_proxy {
+        return Vec::new();
+    }
     let elect = |address: IpAddr| {
         let own = on_link(world, address)?;
         let neighbors = neighbors(world, address);
@@ -77,25 +79,22 @@ fn accepting<'a>(world: &World, service: &Service, nodes: &'a [Node]) -> impl It
 /// Returns a Service's `healthCheckNodePort` with the number of its ready endpoints on this node. A dual-stack Service has one
 /// for each family. Another answers in both, because a load balancer may check an IPv6 Service by IPv4.
 pub fn health_checks(world: &World, name: &ObjectName) -> Vec<((u16, Option<Family>), usize)> {
-    let catalog = world.services.proxy().catalog();
-    let service = catalog.service(name).filter(|it| !it.has_other_proxy && it.spec.is_externally_local());
-    let port = service.and_then(|it| it.spec.health_check_node_port).filter(|port| *port != 0);
-    let Some((service, port)) = service.zip(port).filter(|_| world.services.table().is_some()) else {
+    let Some(service) = world.services.served(name) else { return Vec::new() };
+    let port = service.spec.health_check_node_port.unwrap_or(0);
+    if port == 0 || service.has_other_proxy || !service.spec.is_externally_local() {
         return Vec::new();
-    };
-    let local = catalog.endpoints(name).filter(|it| {
-        it.readiness == Readiness::Ready && it.node.as_deref() == Some(world.local.name().as_str())
-    });
+    }
+    let endpoints = world.services.proxy().catalog().endpoints(name);
+    let local = endpoints.filter(|endpoint| endpoint.is_ready_on(world.local.name().as_str()));
     let addresses: BTreeSet<IpAddr> = local.map(|endpoint| endpoint.address).collect();
-    let count = |family| addresses.iter().filter(|address| Family::of(**address) == family).count();
-    service
-        .spec
-        .addresses
-        .iter()
-        .copied()
-        .map(Family::of)
-        .map(|family| ((port, (service.spec.addresses.len() > 1).then_some(family)), count(family)))
-        .collect()
+    let is_dual_stack = service.spec.addresses.len() > 1;
+    let mut checks = Vec::new();
+    for family in service.spec.addresses.iter().copied().map(Family::of) {
+        let only_family = if is_dual_stack { Some(family) } else { None };
+        let count = addresses.iter().filter(|address| Family::of(**address) == family).count();
+        checks.push(((port, only_family), count));
+    }
+    checks
 }
 
 /// Returns a message for each LoadBalancer address from Tartan's pools that no node can announce by ARP, NDP or BGP.
@@ -114,17 +113,18 @@ pub fn unannounced_addresses(world: &World) -> Vec<(IpAddr, String)> {
     let is_unannounced = |address: &IpAddr| {
         pools.iter().any(|it| it.contains(*address)) && !subnets.iter().any(|it| it.contains(*address))
     };
-    let of_service = |service: &Service| {
-        let message = |address| {
-            format!(
+    let mut messages = Vec::new();
+    for service in proxy.catalog().services().filter(|it| !it.has_other_proxy) {
+        for address in service.load_balancer_addresses().filter(is_unannounced) {
+            let message = format!(
                 "no node announces {address} of Service {}, because it is outside the nodes' subnets and there is no BGP \
                  router; add a BGPPeer, or use an IPPool in the nodes' subnet",
                 service.name
-            )
-        };
-        Vec::from_iter(service.load_balancer_addresses().filter(is_unannounced).map(|it| (it, message(it))))
-    };
-    proxy.catalog().services().filter(|it| !it.has_other_proxy).flat_map(of_service).collect()
+            );
+            messages.push((address, message));
+        }
+    }
+    messages
 }
 
 /// Lists all Services. `holders` returns who answers for an address, or `None` if this node takes no part in its election.
@@ -134,43 +134,27 @@ pub fn report_services(
     peers: &[PeerReport],
     holders: impl Fn(IpAddr) -> Option<Vec<String>>,
 ) -> Vec<ServiceRow> {
-    let (catalog, nodes) =
-        (world.services.proxy().catalog(), Vec::from_iter(world.peers.with_local(&world.local)));
+    let catalog = world.services.proxy().catalog();
+    let nodes = Vec::from_iter(world.peers.with_local(&world.local));
     let by_bgp = if bgp::bgp_routers(world).next().is_some() { ranges(world) } else { Vec::new() };
     let row = |service: &Service| {
-        let mut endpoints = BTreeSet::new();
-        for (port, family) in
-            service.spec.ports.iter().flat_map(|port| Family::ALL.map(|family| (port, family)))
-        {
-            endpoints.extend(targets(catalog, service, port, family).into_iter().map(|target| {
-                ServiceEndpointRow {
-                    address: target.address.ip(),
-                    port: target.address.port(),
-                    pod: target.endpoint.pod.as_deref().map(Into::into),
-                    node: target.endpoint.node.as_deref().map(Into::into),
-                    ready: target.endpoint.readiness == Readiness::Ready,
-                }
-            }));
-        }
         let external_addresses: Vec<IpAddr> =
             service.load_balancer_addresses().chain(service.external_ips()).collect();
-        let announcers = |address: &IpAddr| {
-            let speakers = || {
-                let is_routed =
-                    by_bgp.iter().any(|it| it.contains(*address)) && neighbors(world, *address).is_empty();
-                let has_router = |node: &&Node| {
-                    is_routed
-                        && bgp::has_router(world, node)
-                        && Obstacle::of(world, node, Family::of(*address), peers).is_none()
+        let mut announcers = BTreeSet::new();
+        for &address in &external_addresses {
+            if let Some(holders) = holders(address) {
+                announcers.extend(holders);
+            } else if by_bgp.iter().any(|it| it.contains(address)) && neighbors(world, address).is_empty() {
+                for node in accepting(world, service, &nodes) {
+                    if bgp::has_router(world, node)
+                        && Obstacle::of(world, node, Family::of(address), peers).is_none()
                         && !world.services.proxy().is_silent(node.name.as_str())
-                };
-                accepting(world, service, &nodes)
-                    .filter(has_router)
-                    .map(|node| node.name.to_string())
-                    .collect()
-            };
-            holders(*address).unwrap_or_else(speakers)
-        };
+                    {
+                        announcers.insert(node.name.to_string());
+                    }
+                }
+            }
+        }
         let port = |it: &stored::ServicePort| ServicePortRow {
             port: it.port,
             protocol: it.protocol.to_string(),
@@ -182,14 +166,30 @@ pub fn report_services(
             kind: service.spec.kind.clone().unwrap_or_else(|| "ClusterIP".into()),
             addresses: service.spec.addresses.clone(),
             ports: service.spec.ports.iter().map(port).collect(),
-            endpoints: endpoints.into_iter().collect(),
-            announced_by: Vec::from_iter(
-                external_addresses.iter().flat_map(announcers).collect::<BTreeSet<String>>(),
-            ),
+            endpoints: endpoint_rows(catalog, service),
+            announced_by: announcers.into_iter().collect(),
             external_addresses,
         }
     };
     catalog.services().map(row).collect()
+}
+
+fn endpoint_rows(catalog: &Catalog, service: &Service) -> Vec<ServiceEndpointRow> {
+    let mut rows = BTreeSet::new();
+    for port in &service.spec.ports {
+        for family in Family::ALL {
+            for target in targets(catalog, service, port, family) {
+                rows.insert(ServiceEndpointRow {
+                    address: target.address.ip(),
+                    port: target.address.port(),
+                    pod: target.endpoint.pod.as_deref().map(Into::into),
+                    node: target.endpoint.node.as_deref().map(Into::into),
+                    ready: target.endpoint.readiness == Readiness::Ready,
+                });
+            }
+        }
+    }
+    rows.into_iter().collect()
 }
 
 /// Returns the addresses of the Service with the DNS name `NAME` or `NAME.NAMESPACE`, unless the client cannot reach it.
@@ -205,13 +205,10 @@ pub fn service_addresses(world: &World, name: &str, client: IpAddr) -> Vec<IpAdd
         let mut interfaces = world.workloads.siblings(&client.key).chain([client]);
         interfaces.any(|it| !it.is_internal() && network.is_none_or(|network| *network == it.network))
     });
-    let service = world
-        .services
-        .proxy()
-        .catalog()
-        .service(&name)
-        .filter(|_| is_reachable && world.services.table().is_some());
-    service.map(|service| service.spec.addresses.clone()).unwrap_or_default()
+    match world.services.served(&name) {
+        Some(service) if is_reachable => service.spec.addresses.clone(),
+        _ => Vec::new(),
+    }
 }
 
 /// Writes addresses and node ports into Services that are about to be stored, so that they never change. What a stored
@@ -238,10 +235,9 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
     let (services, derived) = preview(world, objects);
     let proposed: BTreeSet<ObjectName> = objects.iter().map(|it| it.metadata.object_name()).collect();
     for after in services.iter().filter(|it| !proposed.contains(&it.name)) {
-        let (before, kept) = (world.services.proxy().catalog().service(&after.name), after.frontends());
-        if let Some(lost) =
-            before.iter().flat_map(|it| it.frontends().into_keys()).find(|it| !kept.contains_key(it))
-        {
+        let Some(before) = world.services.proxy().catalog().service(&after.name) else { continue };
+        let kept = after.frontends();
+        if let Some(lost) = before.frontends().into_keys().find(|it| !kept.contains_key(it)) {
             return Err(format!(
                 "{lost} belongs to Service {}; choose another address or port, or change that Service first",
                 after.name
@@ -266,7 +262,9 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
                 || object.spec.addresses.iter().any(|wanted| !service.spec.addresses.contains(wanted))
                 || service.spec.addresses.len() < object.spec.ip_families.len().max(1 + usize::from(is_dual))
         };
-        if let Some((_, reason)) = problem.filter(|_| service.is_none_or(is_incomplete)) {
+        if let Some((_, reason)) = problem
+            && service.is_none_or(is_incomplete)
+        {
             return Err(format!("Service {name}: {reason}"));
         }
         if let Some(service) = service {
@@ -290,7 +288,8 @@ pub fn waiting_services(world: &World) -> Vec<stored::Service> {
 }
 
 fn keep_assigned(new: &mut stored::Service, old: &stored::Service) {
-    let (annotations, spec) = (&mut new.metadata.annotations, &mut new.spec);
+    let annotations = &mut new.metadata.annotations;
+    let spec = &mut new.spec;
     annotations.created.clone_from(&old.metadata.annotations.created);
     annotations.load_balancer_addresses.clone_from(&old.metadata.annotations.load_balancer_addresses);
     if spec.addresses.is_empty() && !spec.is_headless() {
@@ -303,10 +302,16 @@ fn keep_assigned(new: &mut stored::Service, old: &stored::Service) {
         let is_single = spec.ip_family_policy.as_deref() == Some("SingleStack");
         spec.addresses = kept.take(if is_single { 1 } else { 2 }).copied().collect();
     }
-    let (needs_ports, requested) =
-        (spec.needs_node_ports(), Vec::from_iter(spec.ports.iter().map(|port| port.node_port)));
-    for port in spec.ports.iter_mut().filter(|port| needs_ports && port.node_port == 0) {
+    if !spec.needs_node_ports() {
+        return;
+    }
+    let requested = Vec::from_iter(spec.ports.iter().map(|port| port.node_port));
+    for port in spec.ports.iter_mut().filter(|port| port.node_port == 0) {
         let same = old.spec.ports.iter().find(|it| (it.protocol, it.port) == (port.protocol, port.port));
-        port.node_port = same.map(|it| it.node_port).filter(|it| !requested.contains(it)).unwrap_or(0);
+        if let Some(same) = same
+            && !requested.contains(&same.node_port)
+        {
+            port.node_port = same.node_port;
+        }
     }
 }

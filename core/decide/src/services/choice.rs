@@ -18,7 +18,9 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
     if services.table.is_none() {
         return Decision { conditions, ..Decision::default() };
     }
-    conditions.extend(services.shared.older_nodes.clone().map(|nodes| Condition::LackingServices { nodes }));
+    if let Some(nodes) = &services.shared.older_nodes {
+        conditions.push(Condition::LackingServices { nodes: nodes.clone() });
+    }
     let local_pods = world.workloads.interfaces().flat_map(|endpoint| &endpoint.addresses).copied().collect();
     let mut rows = Addresses { local_pods, ..services.shared.addresses.clone() }.rows();
     rows.extend(services.shared.routes.iter().cloned().map(Row::Route));
@@ -27,21 +29,20 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
 
 pub(crate) fn decide_service(world: &World, name: &ObjectName) -> Decision {
     let proxy = &world.services.proxy;
-    let Some(service) = proxy.catalog().service(name).filter(|_| world.services.table.is_some()) else {
+    let Some(service) = world.services.served(name) else {
         return Decision::default();
     };
     let (balancers, conflicts) = proxy.balancers(name);
     let mut rows: Vec<Row> = balancers.iter().flat_map(Balancer::rows).collect();
     // The kernel answers ARP for a proxy entry only if the address is routed to another link (net/ipv4/arp.c, `arp_process`).
-    for address in
-        service.load_balancer_addresses().filter(|it| it.is_ipv4() && world.local.no_uplink().is_none())
-    {
-        let route = |own: tartan_model::InterfaceAddress| {
-            Route::onto(Cidr::host(address), &IfName::LOOPBACK, Some(own.address()))
-        };
-        rows.extend(
-            on_link(world, address).map(|own| Row::Route(Route { metric: metric::SERVICES, ..route(own) })),
-        );
+    for address in service.load_balancer_addresses() {
+        if address.is_ipv4()
+            && world.local.no_uplink().is_none()
+            && let Some(own) = on_link(world, address)
+        {
+            let route = Route::onto(Cidr::host(address), &IfName::LOOPBACK, Some(own.address()));
+            rows.push(Row::Route(Route { metric: metric::SERVICES, ..route }));
+        }
     }
     let unserved = |reason| Condition::ServiceNotServed { service: name.to_string(), reason };
     let conditions = conflicts.iter().map(ToString::to_string).map(unserved).collect();

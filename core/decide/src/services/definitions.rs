@@ -52,19 +52,19 @@ pub(super) fn refresh(world: &mut World) -> bool {
     let mut by_label: BTreeMap<(&str, &str), Vec<&Member<'_>>> = BTreeMap::new();
     let keys: BTreeSet<&str> =
         services.iter().filter_map(|it| it.spec.selector.keys().next()).map(String::as_str).collect();
-    for (member, key) in members.iter().flat_map(|member| keys.iter().map(move |key| (member, *key))) {
-        if let Some(value) = member.own_label(key) {
-            by_label.entry((key, value)).or_default().push(member);
+    for member in &members {
+        for key in &keys {
+            if let Some(value) = member.own_label(key) {
+                by_label.entry((key, value)).or_default().push(member);
+            }
         }
     }
     let mut slices = Vec::new();
     for service in &services {
         let first = service.spec.selector.iter().next();
         let candidates = first.and_then(|(key, value)| by_label.get(&(key.as_str(), value.as_str())));
-        slices.push(members::slice(
-            service,
-            &select(service, candidates.map_or(&[], Vec::as_slice), &mut derived),
-        ));
+        let selected = select(service, candidates.map_or(&[], Vec::as_slice), &mut derived);
+        slices.push(members::slice(service, &selected));
     }
     let is_declared = |role: &tartan_model::ServiceRole| role.declaration.is_some();
     let has_definitions = stored_services(world).next().is_some() || world.workloads.roles().any(is_declared);
@@ -72,17 +72,19 @@ pub(super) fn refresh(world: &mut World) -> bool {
     let names: BTreeSet<&ObjectName> = services.iter().map(|service| &service.name).collect();
     let gone: Vec<ObjectName> =
         state.proxy.catalog().services().map(|it| it.name.clone()).filter(|it| !names.contains(it)).collect();
-    let present = services
-        .into_iter()
-        .zip(slices)
-        .map(|(service, slice)| (service.name.clone(), Some((service, slice))));
-    for (name, both) in gone.into_iter().map(|name| (name, None)).chain(present) {
-        let (service, slice) = both.unzip();
-        state.proxy.set_service(&name, service.map(Arc::new));
-        state.proxy.set_slice(&name.to_string(), slice.map(Arc::new));
+    for name in gone {
+        state.proxy.set_service(&name, None);
+        state.proxy.set_slice(&name.to_string(), None);
+    }
+    for (service, slice) in services.into_iter().zip(slices) {
+        let name = service.name.clone();
+        state.proxy.set_service(&name, Some(Arc::new(service)));
+        state.proxy.set_slice(&name.to_string(), Some(Arc::new(slice)));
     }
     state.may_have_definitions = has_definitions;
-    std::mem::replace(&mut state.derived, derived) != state.derived
+    let has_changed = state.derived != derived;
+    state.derived = derived;
+    has_changed
 }
 
 /// Returns the members of a Service among the candidates, which are ordered by age.
@@ -103,14 +105,12 @@ fn select<'a>(
             let declared = labels::service(service.name.clone(), String::new(), &declaration(member)?.ports);
             declared.ok().map(|it| (it.spec.ports, it.annotations))
         };
-        let wanted = selected.iter().find_map(|member| Some((member.pod, ports(member)?)));
-        for other in selected
-            .extract_if(.., |member| ports(member).as_ref() != wanted.as_ref().map(|(_, ports)| ports))
-        {
-            let first = wanted.as_ref().map_or(oldest.pod, |(pod, _)| *pod);
+        let first = selected.iter().copied().find(|member| ports(member).is_some()).unwrap_or(oldest);
+        let wanted = ports(first);
+        for other in selected.extract_if(.., |member| ports(member) != wanted) {
             report(format!(
-                "{} gets no connections, because its label {SERVICE_PORTS_LABEL} differs from that of {first}",
-                other.pod
+                "{} gets no connections, because its label {SERVICE_PORTS_LABEL} differs from that of {}",
+                other.pod, first.pod
             ));
         }
     }
@@ -139,7 +139,8 @@ pub(crate) fn preview(world: &World, proposed: &[stored::Service]) -> (Vec<Servi
 
 /// Returns all Services, with their addresses and ports.
 fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -> (Vec<Service>, Derived) {
-    let (mut all, mut derived) = (BTreeMap::new(), Derived::default());
+    let mut all = BTreeMap::new();
+    let mut derived = Derived::default();
     // An object that was stored before Services were enabled keeps its meaning if only a further network enables them.
     let takes_older =
         world.networks.iter().all(|network| network.services || network.name.as_str() != "default");
@@ -151,14 +152,18 @@ fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -
         if object.spec.selector.is_empty() || !takes_older && object.metadata.annotations.created.is_none() {
             continue;
         }
-        match object.spec.problem() {
-            Some(problem) => derived.problems.push((name.to_string(), problem)),
-            None => drop(all.insert(name.clone(), Service::from(*object))),
+        if let Some(problem) = object.spec.problem() {
+            derived.problems.push((name.to_string(), problem));
+        } else {
+            all.insert(name.clone(), Service::from(*object));
         }
     }
-    for (member, declared) in members.iter().filter_map(|member| Some((member, declaration(member)?))) {
+    for member in members {
+        let Some(declared) = declaration(member) else { continue };
         let name = labels::name(&member.pod.namespace, declared);
-        if let Some(since_ms) = name.as_ref().ok().and_then(|name| derived.declared_since.get_mut(name)) {
+        if let Ok(name) = &name
+            && let Some(since_ms) = derived.declared_since.get_mut(name)
+        {
             *since_ms = declared.since_ms.min(*since_ms);
         } else if !name.as_ref().is_ok_and(|name| objects.contains_key(name)) {
             match name.and_then(|name| labels::service(name, String::new(), &declared.ports)) {
@@ -183,24 +188,19 @@ fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -
         let is_of_node = |text: &mut String| {
             text.parse().is_ok_and(|address: std::net::IpAddr| of_nodes().any(|it| it == address))
         };
-        let problem = |address| {
-            format!("the external IP {address} is not served, because it belongs to a node; use a node port")
-        };
-        derived.problems.extend(
-            service
-                .spec
-                .external_ips
-                .extract_if(.., is_of_node)
-                .map(|it| (service.name.to_string(), problem(it))),
-        );
+        for address in service.spec.external_ips.extract_if(.., is_of_node) {
+            let problem = format!(
+                "the external IP {address} is not served, because it belongs to a node; use a node port"
+            );
+            derived.problems.push((service.name.to_string(), problem));
+        }
     }
     let occupied =
         world.networks.iter().flat_map(Network::ranges).chain(of_nodes().map(Cidr::host)).collect();
-    let problems =
-        assign(&Space { ranges: service_ranges(world), occupied, families: families(world) }, &mut all);
-    derived
-        .problems
-        .extend(problems.into_iter().map(|(name, problem)| (name.to_string(), problem.to_string())));
+    let space = Space { ranges: service_ranges(world), occupied, families: families(world) };
+    for (name, problem) in assign(&space, &mut all) {
+        derived.problems.push((name.to_string(), problem.to_string()));
+    }
     add_load_balancers(world, of_nodes(), proposed, &mut all, &mut derived);
     (all, derived)
 }
@@ -235,24 +235,23 @@ fn add_load_balancers(
     };
     let namespaces =
         world.workloads.namespaces().map(|(name, labels)| (name.to_string(), text(labels))).collect();
-    for service in
-        all.iter_mut().filter(|it| settings.being_stored.as_ref().is_some_and(|all| all.contains(&it.name)))
-    {
-        service.ingress.retain(|it| it.address.is_some_and(|address| settings.contains(address)));
+    for service in all.iter_mut() {
+        if settings.being_stored.as_ref().is_some_and(|names| names.contains(&service.name)) {
+            service.ingress.retain(|it| it.address.is_some_and(|address| settings.contains(address)));
+        }
     }
     let mut assigned = BTreeMap::new();
     for assignment in plan(&settings, all, &namespaces) {
         let name = &assignment.service.name;
-        derived
-            .problems
-            .extend(assignment.problems.iter().map(|problem| (name.to_string(), problem.to_string())));
-        let outside = assignment.addresses.values().filter(|address| !settings.contains(**address));
-        let problem = |address| {
-            format!(
+        for problem in &assignment.problems {
+            derived.problems.push((name.to_string(), problem.to_string()));
+        }
+        for address in assignment.addresses.values().filter(|address| !settings.contains(**address)) {
+            let problem = format!(
                 "nobody announces {address}, because it is in no IPPool; apply the Service again to get another address"
-            )
-        };
-        derived.problems.extend(outside.map(|address| (name.to_string(), problem(address))));
+            );
+            derived.problems.push((name.to_string(), problem));
+        }
         assigned.insert(name.clone(), assignment.addresses);
     }
     for service in all {

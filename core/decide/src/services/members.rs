@@ -72,7 +72,10 @@ impl Member<'_> {
     /// Returns the value of a label, unless it comes from the container's image.
     pub(super) fn own_label(&self, key: &str) -> Option<&str> {
         let is_inherited = self.role.is_some_and(|role| role.inherited.iter().any(|other| other == key));
-        self.labels.get(key).map(|value| value.as_str()).filter(|_| !is_inherited)
+        if is_inherited {
+            return None;
+        }
+        self.labels.get(key).map(|value| value.as_str())
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use tartan_dataplane::Route;
 use tartan_dataplane::reserved::metric;
 use tartan_dataplane::services::Addresses;
-use tartan_model::{Cidr, Encryption, Family, Feature, InterfaceAddress, Names, Node, Protocol};
+use tartan_model::{Cidr, Encryption, Family, Feature, IfName, InterfaceAddress, Names, Node, Protocol};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
 use tartan_services::NodeSettings;
@@ -89,62 +89,71 @@ pub(super) fn shared(world: &World) -> Shared {
     let claimed = if world.workloads.reports_own_pods() {
         service_ranges(world)
     } else {
-        world
-            .services
-            .proxy
-            .catalog()
-            .services()
-            .flat_map(|it| &it.spec.addresses)
-            .copied()
-            .map(Cidr::host)
-            .collect()
+        let services = world.services.proxy.catalog().services();
+        services.flat_map(|it| &it.spec.addresses).copied().map(Cidr::host).collect()
     };
     let service_ranges = Cidr::aggregate(claimed.into_iter().flat_map(|range| without(range, &in_use)));
-    let loopback =
-        Cidr::containing(Ipv4Addr::LOCALHOST.into(), 8).filter(|_| world.workloads.reports_own_pods());
-    let by_default = || {
-        Family::ALL.into_iter().flat_map(|it| without(Cidr::everything(it), loopback.as_slice())).collect()
-    };
+
     // Such a node would drop a pod's unencrypted packets to another node's node port.
     let is_unmasqueraded = |network: &Network| network.ranges().any(|pool| !network.masquerades(&pool));
     let translates_for_peers =
         world.networks.encryption() == Encryption::Required && world.networks.iter().any(is_unmasqueraded);
+    let mut remote_nodes = Vec::new();
+    if translates_for_peers {
+        remote_nodes.extend(world.peers.iter().flat_map(Node::all_addresses));
+    }
     let older = world.peers.iter().filter(|node| !node.supports(Feature::Services));
+    let older = Names::of(older.map(|node| &node.name));
     Shared {
         routes: service_ranges.iter().filter_map(|range| route(world, *range)).collect(),
-        older_nodes: Some(Names::of(older.map(|node| &node.name))).filter(|names| names.count() > 0),
+        older_nodes: if older.count() > 0 { Some(older) } else { None },
         addresses: Addresses {
             pod_ranges,
             local_pods: Vec::new(),
             service_ranges,
-            node_port_ranges: Cidr::aggregate(
-                world.services.settings.node_port_ranges.clone().unwrap_or_else(by_default),
-            ),
-            remote_nodes: world
-                .peers
-                .iter()
-                .filter(|_| translates_for_peers)
-                .flat_map(Node::all_addresses)
-                .collect(),
+            node_port_ranges: Cidr::aggregate(node_port_ranges(world)),
+            remote_nodes,
         },
     }
 }
 
+fn node_port_ranges(world: &World) -> Vec<Cidr> {
+    if let Some(ranges) = &world.services.settings.node_port_ranges {
+        return ranges.clone();
+    }
+    let mut excluded = Vec::new();
+    if world.workloads.reports_own_pods() {
+        excluded.extend(Cidr::containing(Ipv4Addr::LOCALHOST.into(), 8));
+    }
+    Family::ALL.into_iter().flat_map(|family| without(Cidr::everything(family), &excluded)).collect()
+}
+
 /// Returns the route without which a node that has no default route cannot start a connection to a Service.
 fn route(world: &World, range: Cidr) -> Option<Route> {
-    let has_family = |address: &InterfaceAddress| address.family() == range.family();
-    let uplink = world
-        .local
-        .uplink()
-        .filter(|it| it.addresses.iter().any(has_family) && world.local.no_uplink().is_none());
-    let of_network = |network: &Network| match world.decide(&Scope::Network(network.name.clone())).choice? {
-        // The link decides the source address, and bridged pods can resolve only the IPv6 addresses of their bridge.
-        Choice::Network(choice) if world.ipam.carries(network, range.family()) => {
-            choice.bridge.filter(|bridge| bridge.pods).map(|bridge| bridge.name).or(choice.address_link)
-        }
-        _ => None,
-    };
-    let link =
-        uplink.map(|uplink| uplink.name.clone()).or_else(|| world.networks.iter().find_map(of_network))?;
+    let link = link_for_routes(world, range.family())?;
     Some(Route { metric: metric::SERVICES, ..Route::onto(range, &link, None) })
+}
+
+fn link_for_routes(world: &World, family: Family) -> Option<IfName> {
+    if let Some(uplink) = world.local.uplink()
+        && world.local.no_uplink().is_none()
+        && uplink.addresses.iter().any(|address| address.family() == family)
+    {
+        return Some(uplink.name.clone());
+    }
+    for network in world.networks.iter().filter(|network| world.ipam.carries(network, family)) {
+        let Some(Choice::Network(choice)) = world.decide(&Scope::Network(network.name.clone())).choice else {
+            continue;
+        };
+        // The link decides the source address, and bridged pods can resolve only the IPv6 addresses of their bridge.
+        if let Some(bridge) = choice.bridge
+            && bridge.pods
+        {
+            return Some(bridge.name);
+        }
+        if choice.address_link.is_some() {
+            return choice.address_link;
+        }
+    }
+    None
 }

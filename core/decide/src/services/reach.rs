@@ -13,11 +13,10 @@ pub fn has_services(world: &World) -> bool {
 
 /// Returns this node's address in the subnet of a LoadBalancer address, if that is announced by ARP or NDP.
 pub(crate) fn on_link(world: &World, address: IpAddr) -> Option<InterfaceAddress> {
-    let is_assigned =
-        has_services(world) && world.services.proxy.settings().pools.iter().any(|it| it.contains(address));
-    world
-        .local
-        .uplink_addresses()
-        .find(|own| is_assigned && own.network().contains(address) && own.address() != address)
-        .copied()
+    let pools = &world.services.proxy.settings().pools;
+    if !has_services(world) || !pools.iter().any(|pool| pool.contains(address)) {
+        return None;
+    }
+    let mut own_addresses = world.local.uplink_addresses().copied();
+    own_addresses.find(|own| own.network().contains(address) && own.address() != address)
 }

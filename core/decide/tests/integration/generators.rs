@@ -9,21 +9,24 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use tartan_decide::{
     AddressRequest, Attach, Choice, Description, EgressRules, Loan, PeerEncryption, Reservation, Scope,
-    ServiceUpdate, Update, World,
+    Update, World,
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Cipher, Container, Encryption, Family, HostPort, InterfaceAddress, Mac,
-    Mtu, NetnsLocation, NetworkName, NoUplink, Node, NodeId, Path, PathFault, Port, Protocol, PublicKey,
-    RateLimit, Runtime, SleeveEnd, Uplink,
+    Mtu, NatAddress, NetnsLocation, NetworkName, NoUplink, Node, NodeId, Path, PathFault, Port, Protocol,
+    PublicKey, RateLimit, RouterLink, Runtime, SleeveEnd, Uplink, WireGuardEnd,
 };
 use tartan_objects::calico::AddressAnnotations;
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::istio::PROXY_LABEL;
 use tartan_objects::label::Labels;
-use tartan_objects::network::{ClusterNetwork, ExtendedSettings, Network, VxlanDriver};
+use tartan_objects::network::{ClusterNetwork, EgressToNode, ExtendedSettings, Network, VxlanDriver};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, parse};
+use tartan_objects::service::Backend;
 use tartan_paths::PathState;
+
+use crate::service_generators::{service_updates, without_impossible};
 
 /// The number of the local node, `n1`.
 pub(crate) const THIS: u8 = 1;
@@ -55,8 +58,12 @@ pub(crate) fn node(n: u8, families: &[u8]) -> Node {
         knows: u32::from(n.is_multiple_of(2)),
         health: None,
         loans: None,
-        wireguard: None,
+        wireguard: if n > 2 { Some(wireguard(n, n == 4)) } else { None },
     }
+}
+
+pub(crate) fn wireguard(n: u8, has_ipsec: bool) -> WireGuardEnd {
+    WireGuardEnd { port: WireGuardEnd::PORT, key: PublicKey::from_bytes([n; 32]), has_ipsec }
 }
 
 /// Returns a node's settings for the sleeve (the agent's userspace UDP tunnel), with or without an encryption key.
@@ -66,7 +73,13 @@ fn sleeve(has_key: bool) -> SleeveEnd {
 
 /// Generates updates that affect the paths to other nodes: probe results, encryption state and tunnel settings.
 fn path_updates() -> impl Strategy<Value = Update> {
-    let path = prop_oneof![Just(Path::Direct), Just(Path::Vxlan), Just(Path::Sleeve), Just(Path::Relay)];
+    let path = prop_oneof![
+        Just(Path::Direct),
+        Just(Path::Vxlan),
+        Just(Path::Sleeve),
+        Just(Path::Relay),
+        Just(Path::WireGuard)
+    ];
     let fault = prop_oneof![Just(PathFault::NoAnswer), Just(PathFault::LargePacketsLost)];
     let state = (prop::option::of(fault), prop::option::of(Just(Mtu::IPV6_MIN)));
     let state = (2u8..5, path, state)
@@ -92,7 +105,9 @@ fn path_updates() -> impl Strategy<Value = Update> {
         )
     });
     let unreachable = prop::collection::vec((2u8..5).prop_map(id), 0..2).prop_map(Update::Unreachable);
-    prop_oneof![3 => state, 2 => seal, 2 => own, 1 => transport, 1 => unreachable]
+    let device = prop::option::of(any::<bool>())
+        .prop_map(|ipsec| Update::WireGuard(ipsec.map(|it| wireguard(THIS, it))));
+    prop_oneof![3 => state, 2 => device, 2 => seal, 2 => own, 1 => transport, 1 => unreachable]
 }
 
 pub(crate) fn uplink(families: &[u8], mtu: u32) -> Uplink {
@@ -153,7 +168,7 @@ pub(crate) fn key(n: u8) -> AttachmentKey {
 }
 
 /// Returns a mapping from TCP port `8000 + n` on the node to port 80. Two pods may request the same host port.
-fn host_port(n: u8) -> HostPort {
+pub(crate) fn host_port(n: u8) -> HostPort {
     let port = |number| Port::new(number).unwrap();
     HostPort { protocol: Protocol::Tcp, port: port(8000 + u16::from(n)), address: None, to: port(80) }
 }
@@ -308,6 +323,7 @@ pub(crate) fn network_settings() -> impl Strategy<Value = &'static str> {
         Just("attachment: bridge, paths: [vxlan, sleeve]"),
         Just("attachment: routed, paths: [direct, vxlan, sleeve], encryption: preferred"),
         Just("attachment: routed, paths: [sleeve], encryption: required"),
+        Just("attachment: routed, paths: [wireguard, vxlan], authentication: nodeKeys, encryption: required"),
         Just("preset: canal"),
         Just("preset: canal, services: true"),
         Just("preset: weave, services: true"),
@@ -401,7 +417,7 @@ pub(crate) fn object_updates() -> impl Strategy<Value = Update> {
 }
 
 /// Parses a Calico object and gives it the label `is: <name>`.
-fn calico(kind: &str, name: &str, spec: &str) -> Object {
+pub(crate) fn calico(kind: &str, name: &str, spec: &str) -> Object {
     let text = format!(
         "{{apiVersion: projectcalico.org/v3, kind: {kind}, metadata: {{name: {name}, labels: {{is: {name}}}}}, \
          spec: {{{spec}}}}}"
@@ -410,7 +426,7 @@ fn calico(kind: &str, name: &str, spec: &str) -> Object {
 }
 
 /// Calico policy objects as (kind, name, two alternative specs). Each object gets the label `is: <name>`.
-const POLICY_OBJECTS: [(&str, &str, [&str; 2]); 10] = [
+const POLICY_OBJECTS: [(&str, &str, [&str; 2]); 11] = [
     ("GlobalNetworkSet", "s", ["nets: [10.10.0.0/16, 198.51.100.7]", "nets: [198.51.100.0/24]"]),
     ("Tier", "t", ["order: 7, defaultAction: Pass", "order: 2000000"]),
     (
@@ -440,6 +456,14 @@ const POLICY_OBJECTS: [(&str, &str, [&str; 2]); 10] = [
     ),
     (
         "GlobalNetworkPolicy",
+        "e",
+        [
+            "egress: [{action: Allow, destination: {domains: ['*.example.com']}}]",
+            "egress: [{action: Allow, destination: {services: {name: s0, namespace: default}}}]",
+        ],
+    ),
+    (
+        "GlobalNetworkPolicy",
         "c",
         [
             "ingress: [{action: Allow, protocol: TCP, http: {methods: [GET]}}]",
@@ -462,26 +486,6 @@ pub(crate) fn policy_object_updates() -> impl Strategy<Value = Update> {
         let (kind, name, specs) = POLICY_OBJECTS[at];
         let Object::Policy(object) = calico(kind, name, specs[variant.unwrap_or_default()]) else { panic!() };
         Update::PolicyObject(object.kind(), object.name(), variant.map(|_| Arc::new(object)))
-    })
-}
-
-/// Generates stored Services that compete for addresses and ports, and the other inputs that only Services have.
-fn service_updates() -> impl Strategy<Value = Update> {
-    const SPECS: [&str; 4] = [
-        "ports: [{port: 80}]",
-        "type: NodePort, sessionAffinity: ClientIP, ports: [{port: 80, nodePort: 8000}]",
-        "type: LoadBalancer, externalTrafficPolicy: Local, externalIPs: [192.0.2.9], ports: [{port: 80}]",
-        "clusterIP: 10.243.0.9, externalIPs: [192.0.2.9, 172.30.0.3], ports: [{port: 80}]",
-    ];
-    (0u8..8, 0..SPECS.len()).prop_map(|(kind, variant)| {
-        let (name, spec) = (kind % 2, SPECS[variant]);
-        let text = format!("{{apiVersion: v1, kind: Service, metadata: {{name: s{name}}}, spec: {{selector: {{app: x}}, {spec}}}}}");
-        let Object::Policy(object) = parse("test", &text).unwrap().remove(0) else { panic!() };
-        match kind {
-            0..6 => Update::PolicyObject(object.kind(), object.name(), (kind < 5).then(|| Arc::new(object))),
-            6 => Update::Services(ServiceUpdate::SilentPeers((2..5).take(variant).map(id).collect())),
-            _ => Update::Services(ServiceUpdate::BusyPorts([(Protocol::Tcp, 8000)].into_iter().take(variant).collect())),
-        }
     })
 }
 
@@ -512,6 +516,41 @@ pub(crate) fn endpoint_updates() -> impl Strategy<Value = Update> {
         };
         Update::Endpoint(id(node), key(n), entry.map(endpoint))
     })
+}
+
+/// Generates changes of this node's surroundings and of its blocks.
+fn node_updates() -> impl Strategy<Value = Update> {
+    let choices = |(at, n, is_set): (usize, u8, bool)| {
+        let count = usize::from(is_set);
+        let address = IpAddr::from([203, 0, 113, n]);
+        let labels = BTreeMap::from([("topology.kubernetes.io/zone".to_owned(), format!("z{n}"))]);
+        let link =
+            RouterLink { name: "eth1".parse().unwrap(), addresses: vec!["172.28.0.1/16".parse().unwrap()] };
+        let block = block(at, 4, n);
+        prop::sample::select(vec![
+            Update::GossipsAt(Port::new(8000 + u16::from(n)).unwrap()),
+            Update::Resolvers(vec![address; count]),
+            Update::ClusterResolvers(vec![address; count]),
+            Update::OwnLabels(labels.clone()),
+            Update::Nat(vec![NatAddress { address, is_forwarded: at == 0, neighbors: Vec::new() }; count]),
+            Update::RouterLinks(vec![link; count]),
+            Update::PodCidrs(vec![block; count]),
+            Update::EgressToNode(name(at), is_set.then_some(EgressToNode::Allow)),
+            Update::UnmigratedNode("old".parse().unwrap(), is_set.then_some(labels)),
+            Update::CalicoBlock("b".into(), is_set.then(|| (block, "old".parse().unwrap()))),
+            Update::RunningPod("default/p1".parse().unwrap(), vec![block.nth(3).unwrap(); count]),
+            Update::ServiceBackends(
+                "default/s0".parse().unwrap(),
+                is_set.then(|| vec![Backend { address, protocol: 6, port: Some(80) }]),
+            ),
+            Update::StoresLoans(7),
+            Update::Returning(name(at), block),
+            Update::Returned(name(at), block),
+            Update::NotReturned(name(at), block),
+            Update::LeftCluster,
+        ])
+    };
+    (0usize..2, 0u8..4, any::<bool>()).prop_flat_map(choices)
 }
 
 pub(crate) fn any_update() -> impl Strategy<Value = Update> {
@@ -546,7 +585,8 @@ pub(crate) fn any_update() -> impl Strategy<Value = Update> {
             Update::Reserving(wanted.into_iter().map(reservation).collect())
         }),
         3 => endpoint_updates(),
-        3 => service_updates(),
+        6 => service_updates(),
+        5 => node_updates(),
         3 => path_updates(),
         1 => (2u8..5, prop::collection::btree_map(0u8..6, 0u8..4, 0..4)).prop_map(|(node, all)| {
             let endpoint = |(n, address): (u8, u8)| (key(n), published_endpoint(n, 0, address));
@@ -592,7 +632,7 @@ pub(crate) fn update_sequence(limit: usize) -> impl Strategy<Value = Vec<Update>
         |(mut start, reports, rest)| {
             start.extend(reports.then_some(Update::ReportsOwnPods));
             start.extend(rest);
-            start
+            without_impossible(start)
         },
     )
 }

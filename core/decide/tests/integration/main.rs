@@ -10,6 +10,7 @@
 mod attach;
 mod bgp;
 mod containers;
+mod coverage;
 mod denials;
 mod forecast;
 mod generators;
@@ -19,4 +20,5 @@ mod pools;
 mod properties;
 mod requests;
 mod segment;
+mod service_generators;
 mod stub_routes;

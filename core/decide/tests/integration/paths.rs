@@ -1,6 +1,6 @@
 //! Tests for path selection: how this node reaches each peer, and which kernel objects that requires.
 //!
-//! The paths are direct routing, VXLAN, and the sleeve (the agent's userspace UDP tunnel).
+//! The paths are direct routing, VXLAN, WireGuard, and the sleeve (the agent's userspace UDP tunnel).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use tartan_objects::network::Network;
 use tartan_objects::object::{Object, parse};
 use tartan_paths::PathState;
 
+use crate::generators::wireguard;
 use crate::stub_routes::StubRoutes;
 
 fn id(n: u8) -> NodeId {
@@ -539,4 +540,68 @@ fn explain_reports_path_and_connectivity_problems() {
     let flannel = world(&own, "pools: [{cidr: 10.244.0.0/16}]", &peers);
     let by_tunnel = explain(&flannel, to_pod, StubRoutes::default());
     assert_eq!((by_tunnel.path, by_tunnel.route, by_tunnel.problem), (Some(Path::Vxlan), None, None));
+}
+
+/// Returns the World of n1 with the peer n2. Both have a WireGuard device and no IPsec, and must encrypt.
+fn with_wireguard(paths: &str) -> World {
+    let spec = format!("{DUAL}, paths: [{paths}], authentication: nodeKeys, encryption: required");
+    let mut world = world(&["172.30.0.1/16"], &spec, &[wireguard_node(2)]);
+    world.apply(Update::WireGuard(Some(wireguard(1, false)))).unwrap();
+    world
+}
+
+fn wireguard_node(n: u8) -> Node {
+    Node { wireguard: Some(wireguard(n, false)), ..node(n, &[&format!("172.30.0.{n}/16")]) }
+}
+
+#[test]
+fn wireguard_carries_both_families_and_accepts_only_the_peers_addresses() {
+    for paths in ["wireguard", "vxlan, wireguard"] {
+        let world = with_wireguard(paths);
+        assert_eq!(peer(&world, "n2").0.as_deref(), Some("wireguard"));
+        assert!(peer_row(&world, "n2").sealed);
+        let routes = rows(&world, &["route 10.244.2.0/24", "route fd00:10:244:2::/64"]);
+        assert!(
+            routes.len() == 2 && routes.iter().all(|route| route.contains("dev tartan-wg")),
+            "{routes:?}"
+        );
+        let device = query::wireguard_peers(&world);
+        let key = wireguard(2, false).key;
+        assert_eq!(device.peers[&key].endpoint, Some("172.30.0.2:8477".parse().unwrap()));
+        assert_eq!(device.peers[&key].keepalive, 0);
+        let ranges = ["10.244.2.0/24", "172.30.0.2/32", "fd00:10:244:2::/64"];
+        assert_eq!(device.allowed, ranges.map(|range| (range.parse().unwrap(), key)).into());
+    }
+}
+
+#[test]
+fn wireguard_drops_a_peer_that_is_removed_or_has_no_key_of_its_own() {
+    for update in [
+        Update::Node(id(2), None),
+        Update::Node(id(2), Some(Node { wireguard: None, ..wireguard_node(2) })),
+        Update::Node(id(3), Some(Node { wireguard: wireguard_node(2).wireguard, ..wireguard_node(3) })),
+    ] {
+        let mut world = with_wireguard("wireguard");
+        assert!(world.apply(update).unwrap().dirty.contains(&Scope::Peer(id(2))));
+        let device = query::wireguard_peers(&world);
+        assert!(device.peers.is_empty() && device.allowed.is_empty(), "{device:?}");
+        assert_eq!(rows(&world, &["route 10.244.2.0/24 dev", "route 10.244.2.0/24 via"]), [""; 0]);
+    }
+}
+
+#[test]
+fn wireguard_follows_a_peer_behind_nat_only_while_it_answers() {
+    let mut world = with_wireguard("wireguard");
+    let behind = Node {
+        addresses: vec!["192.168.0.2/24".parse().unwrap()],
+        public_addresses: vec!["203.0.113.9".parse().unwrap()],
+        ..wireguard_node(2)
+    };
+    world.apply(Update::Node(id(2), Some(behind))).unwrap();
+    let device = query::wireguard_peers(&world);
+    let key = wireguard(2, false).key;
+    assert_eq!(device.peers[&key].endpoint, Some("203.0.113.9:8477".parse().unwrap()));
+    assert!(device.peers[&key].keepalive > 0 && device.roaming.contains(&key));
+    set_fault(&mut world, Path::WireGuard, Some(PathFault::NoAnswer));
+    assert!(query::wireguard_peers(&world).roaming.is_empty());
 }

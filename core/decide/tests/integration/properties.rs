@@ -13,6 +13,7 @@ use tartan_model::{AttachmentKey, Cidr, Endpoint, IfName, NetworkName};
 use tartan_objects::network::Network;
 
 use crate::generators::*;
+use crate::service_generators::{is_from_kubernetes, service_sequence};
 
 fn all_decisions(world: &World) -> BTreeMap<Scope, Decision> {
     let all = world.scopes().into_iter().map(|scope| (scope.clone(), world.decide(&scope)));
@@ -28,12 +29,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn deciding_dirty_scopes_equals_deciding_all_scopes(updates in update_sequence(40), batch in 1usize..4) {
+    fn deciding_dirty_scopes_equals_deciding_all_scopes(updates in prop_oneof![2 => update_sequence(40), 1 => service_sequence(30)], batch in 1usize..4) {
         let mut world = world();
         let mut cached: BTreeMap<Scope, Decision> = all_decisions(&world);
         for (at, update) in updates.into_iter().enumerate() {
+            // Only the end of a batch reports the Services that Kubernetes has changed.
+            let ends_batch = at % batch == 0 || is_from_kubernetes(&update);
             let Ok(mut effects) = world.apply(update) else { continue };
-            if at % batch == 0 {
+            if ends_batch {
                 effects.dirty.extend(world.finish_batch().dirty);
             }
             for scope in effects.dirty {
@@ -43,6 +46,24 @@ proptest! {
                 }
             }
             prop_assert_eq!(&cached, &all_decisions(&world));
+        }
+    }
+
+    /// Services cache what they derive from other parts of the World. The property above reads that cache on both sides.
+    #[test]
+    fn recomputing_services_changes_no_decision(updates in service_sequence(30), batch in 1usize..3) {
+        let mut world = world();
+        for batch in updates.chunks(batch) {
+            for update in batch {
+                let _ = world.apply(update.clone());
+            }
+            world.finish_batch();
+            let mut recomputed = world.clone();
+            recomputed.services.mark_all_stale();
+            recomputed.finish_batch();
+            for scope in world.scopes().union(&recomputed.scopes()) {
+                prop_assert_eq!(world.decide(scope), recomputed.decide(scope), "after {:?}", batch);
+            }
         }
     }
 
@@ -246,6 +267,7 @@ proptest! {
             let durable = !matches!(
                 update,
                 Update::Attach(_) | Update::Described(..) | Update::MovedIntoContainer(..)
+                    | Update::Role(..) | Update::Unhealthy(..) | Update::HostPorts(..)
                     | Update::Detach(_) | Update::InterfaceDown(_) | Update::ClaimLost(_)
             );
             if let Ok(effects) = first.apply(update.clone()) {

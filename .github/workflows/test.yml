@@ -20,7 +20,7 @@ env:
 
 jobs:
   quick:
-    name: Lints and unit tests
+    name: Lints and default tests
     if: github.event_name == 'push' || github.event_name == 'pull_request'
     runs-on: ubuntu-24.04
     timeout-minutes: 60
@@ -36,9 +36,8 @@ jobs:
           init-shell: none
       - &components
         run: rustup component add rustfmt clippy
-      - run: >-
-          cargo xtask test --only packages --only format --only tidy --only deny --only web --only workflows
-          --only build --only clippy --only unit
+      - run: git config --global --add safe.directory '*'
+      - run: .ci/run
 
   full:
     name: All tests

@@ -40,7 +40,7 @@ const FAILED: &str = "FAILED";
 /// Fails without root, if a benchmark fails or is skipped, or if none prints a table. A missed aim is only marked in its table.
 pub(crate) fn run(root: &Path) -> Result<()> {
     machine::require_root("`cargo xtask bench`")?;
-    debian::ensure(&[debian::TO_BUILD, debian::TO_TEST].concat())?;
+    debian::ensure_all()?;
     let machine = machine::described(root)?;
     run::shown(&mut run::cargo(root, &kubernetes::BUILD))?;
     kernels::run(root)?;

@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::Result;
 
 use crate::stop::Stop;
-use crate::testing::{self, Golden, Part, Selection, Tally};
-use crate::{machine, run};
+use crate::testing::{self, Conditions, Filter, Golden, Part, Settings, Tally};
+use crate::{debian, machine, run};
 
 /// Runs the tests with insta set to overwrite, then shows what changed.
 ///
@@ -16,23 +16,17 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     run::shown(&mut run::cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
     let stop = Stop::on_signals()?;
     let at_once = std::thread::available_parallelism()?.get();
+    let conditions = Conditions { is_quick: false, obstacle: machine::why_not_root() };
+    let settings = Settings { repeat: 1, forbids_skips: false, at_once, golden: Golden::Accept };
+    if conditions.obstacle.is_none() {
+        debian::ensure_all()?;
+    }
     let accept = |part| {
-        let selection = Selection {
-            part,
-            filter: &testing::Filter::default(),
-            forbids_skips: false,
-            at_once,
-            golden: Golden::Accept,
-        };
-        testing::run(root, &selection, &stop, &mut Tally::default())
+        let tests = testing::select(root, part, &Filter::default(), &conditions)?;
+        testing::run(root, &tests, &settings, &stop, &mut Tally::default())
     };
     let units = accept(Part::Unit);
-    let scenarios = if machine::is_root()? {
-        accept(Part::Scenarios)
-    } else {
-        println!("not root: the snapshots of lab/scenarios are not updated");
-        Ok(())
-    };
+    let scenarios = accept(Part::Scenarios);
     run::shown(&mut machine::git(root, &["--no-pager", "diff", "--stat"]))?;
     println!("new snapshots:");
     run::shown(&mut machine::git(root, &["ls-files", "--others", "--exclude-standard", "*.snap"]))?;

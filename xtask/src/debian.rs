@@ -13,37 +13,41 @@ use crate::{machine, run};
 pub(crate) const TO_BUILD: &[&str] =
     &["gcc", "libc6-dev", "make", "pkg-config", "clang", "libelf-dev", "zlib1g-dev"];
 
-/// Additional packages that the tests need: tools, and programs to compare Tartan with.
-pub(crate) const TO_TEST: &[&str] = &[
-    "git",
+/// Packages for the tests that need no privileges. The etcd service does not start in a container. Elsewhere,
+/// `systemctl disable --now etcd` frees port 2379; no test needs the service.
+pub(crate) const TO_TEST: &[&str] = &["git", "etcd-server", "etcd-client"];
+
+/// Packages for the default run's tests in network namespaces.
+pub(crate) const FOR_LABS: &[&str] = &[
     "iproute2",
     "nftables",
     "iptables",
     "tcpdump",
     "ethtool",
     "conntrack",
-    "wireguard-tools",
     "strace",
+    "procps",
+    "curl",
     "iputils-ping",
     "containernetworking-plugins",
     "podman",
     "busybox-static",
-    "musl-tools",
     "socat",
+    "bird2",
+];
+
+/// Packages for the tests that are left to `--all`. `prometheus` has promtool.
+pub(crate) const FOR_ALL_TESTS: &[&str] = &[
+    "wireguard-tools",
+    "musl-tools",
     "tmux",
     "chromium",
     "fonts-inter",
-    "bird2",
     "frr",
     "gobgpd",
     "exabgp",
     "libfaketime",
-    // For promtool.
     "prometheus",
-    // The etcd service does not start in a container. Elsewhere, `systemctl disable --now etcd` frees port 2379; no test needs
-    // the service.
-    "etcd-server",
-    "etcd-client",
 ];
 
 /// The dpkg-query output format. It lists each package twice, because a package may be requested with or without its
@@ -67,11 +71,24 @@ pub(crate) fn ensure(packages: &[&str]) -> Result<()> {
     install(&missing)
 }
 
+/// Installs the packages for building and for every test.
+///
+/// # Errors
+/// Fails as [`ensure`] does.
+pub(crate) fn ensure_all() -> Result<()> {
+    ensure(&[TO_BUILD, TO_TEST, FOR_LABS, FOR_ALL_TESTS].concat())
+}
+
+/// Returns true if dpkg reports that one of the packages is missing.
+pub(crate) fn lacks(packages: &[&str]) -> bool {
+    installed(packages).is_ok_and(|report| !missing(packages, &report).is_empty())
+}
+
 fn install(missing: &[&str]) -> Result<()> {
     let wanted = missing.join(" ");
     if !machine::is_root()? {
         bail!(
-            "missing Debian packages: {wanted}\n  as root: apt-get install --no-install-recommends {wanted}"
+            "Debian packages are missing; install them:\n  sudo apt-get update && sudo apt-get install --no-install-recommends {wanted}"
         );
     }
     if std::io::stdin().is_terminal() {

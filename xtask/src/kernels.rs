@@ -4,17 +4,17 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use crate::run;
+use crate::{kubernetes, run};
 
 /// Builds the missing cache entries for every Debian release that tests run on.
 ///
 /// # Errors
 /// Fails if a package cannot be downloaded.
 pub(crate) fn run(root: &Path) -> Result<()> {
+    run::shown(&mut run::cargo(root, &kubernetes::BUILD))?;
+    let program = kubernetes::programs(root)?.join("tartan-vm");
     for release in ["12", "13"] {
-        // Avoid `--package`: cargo would select different features than for the workspace, and rebuild the dependencies.
-        let arguments = ["run", "--quiet", "--bin", "tartan-vm", "--", "--release", release];
-        run::shown(&mut run::cargo(root, &arguments))?;
+        run::shown(&mut run::command(&program, root, &["--release", release]))?;
         println!("Debian {release} is ready: its kernel and its container runtimes");
     }
     Ok(())

@@ -1,13 +1,12 @@
 //! `cargo xtask kubernetes`: runs real Kubernetes clusters on this machine, for manual use and for tests.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use cargo_metadata::{Metadata, MetadataCommand};
 use clap::Subcommand;
 
+use crate::testing::Split;
 use crate::{debian, image, machine, run};
 
 const EXAMPLES: &str = "\
@@ -80,19 +79,19 @@ pub(crate) fn run(root: &Path, verb: &Verb) -> Result<()> {
     run::shown(program(root)?.arg(word).args(flags))
 }
 
-/// Starts the shared cluster, calls `tests`, and takes the cluster down. Starts no cluster if none of the test `programs` needs
+/// Starts the shared cluster, calls `tests`, and takes the cluster down. Starts no cluster if none of the `selected` tests needs
 /// one.
 ///
 /// # Errors
 /// Fails if the cluster does not start, a test fails, or the cluster cannot be removed completely.
-pub(crate) fn with_cluster(
-    root: &Path,
-    programs: &BTreeSet<String>,
-    tests: impl FnOnce() -> Result<()>,
-) -> Result<()> {
-    let is_needed = SHARED_CLUSTER_PROGRAMS.iter().any(|program| programs.contains(*program));
+pub(crate) fn with_cluster(root: &Path, selected: &Split, tests: impl FnOnce() -> Result<()>) -> Result<()> {
+    let is_needed = selected.running().any(|test| SHARED_CLUSTER_PROGRAMS.contains(&test.target.as_str()));
     // Build the programs that the nodes run.
     run::shown(&mut run::cargo(root, &BUILD))?;
+    if !selected.exceeds_default_run {
+        download(root, &["--api-server-only"])?;
+        return tests();
+    }
     if !prepare(root)? || !is_needed {
         return tests();
     }
@@ -114,13 +113,23 @@ pub(crate) fn fetch(root: &Path) -> Result<()> {
 /// # Errors
 /// Fails if a download fails or the image cannot be built.
 pub(crate) fn prepare(root: &Path) -> Result<bool> {
+    if !download(root, &[])? {
+        return Ok(false);
+    }
+    build_image(root)?;
+    Ok(true)
+}
+
+/// Fills the cache. Returns false if micromamba is missing.
+fn download(root: &Path, flags: &[&str]) -> Result<bool> {
     debian::ensure(NODE_PACKAGES)?;
-    let fetched = program(root)?.arg("fetch").status().context("cannot start tartan-kubernetes")?;
+    let fetched =
+        program(root)?.arg("fetch").args(flags).status().context("cannot start tartan-kubernetes")?;
     if fetched.code() == Some(NO_MICROMAMBA) {
         return Ok(false);
     }
     ensure!(fetched.success(), "cannot download Kubernetes; to retry, run: cargo xtask kubernetes fetch");
-    build_image(root).map(|()| true)
+    Ok(true)
 }
 
 /// Returns the name of the cluster that the tests of this run share.
@@ -143,10 +152,5 @@ fn program(root: &Path) -> Result<Command> {
 
 /// Returns the directory of the test build.
 pub(crate) fn programs(root: &Path) -> Result<PathBuf> {
-    Ok(metadata(root)?.target_directory.join("debug").into())
-}
-
-fn metadata(root: &Path) -> Result<Metadata> {
-    let metadata = MetadataCommand::new().manifest_path(root.join("Cargo.toml")).no_deps().exec();
-    metadata.context("cargo metadata failed")
+    Ok(machine::target_directory(root)?.join("debug"))
 }

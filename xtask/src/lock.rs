@@ -22,7 +22,7 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A guard that releases the lock when it is dropped.
 pub(crate) struct Lock {
-    _file: Flock<File>,
+    _file: Option<Flock<File>>,
 }
 
 impl Lock {
@@ -50,13 +50,17 @@ fn take(how: FlockArg, stop: &Stop) -> Result<Lock> {
     // flock(2) works on a read-only descriptor, so the file may belong to another user.
     let file = File::open(PATH)
         .or_else(|_| OpenOptions::new().write(true).create(true).truncate(false).mode(0o644).open(PATH));
+    // On some systems, only root can create the file. Other users start no labs in tests.
+    if file.is_err() && !tartan_privileges::is_privileged() {
+        return Ok(Lock { _file: None });
+    }
     let file = file.with_context(|| format!("cannot open {PATH}"))?;
     let at_once = match how {
         FlockArg::LockShared => FlockArg::LockSharedNonblock,
         _ => FlockArg::LockExclusiveNonblock,
     };
     match Flock::lock(file, at_once) {
-        Ok(file) => Ok(Lock { _file: file }),
+        Ok(file) => Ok(Lock { _file: Some(file) }),
         Err((file, Errno::EWOULDBLOCK)) => wait(file, how, stop),
         Err((_, errno)) => Err(errno).with_context(|| format!("cannot lock {PATH}")),
     }
@@ -71,7 +75,7 @@ fn wait(file: File, how: FlockArg, stop: &Stop) -> Result<Lock> {
     std::thread::spawn(move || sender.send(Flock::lock(file, how)));
     loop {
         match locked.recv_timeout(SIGNAL_POLL_INTERVAL) {
-            Ok(Ok(file)) => return Ok(Lock { _file: file }),
+            Ok(Ok(file)) => return Ok(Lock { _file: Some(file) }),
             Ok(Err((_, errno))) => return Err(errno).with_context(|| format!("cannot lock {PATH}")),
             Err(RecvTimeoutError::Timeout) if !stop.is_requested() => {}
             Err(_) => bail!("stopped while waiting for the lock {PATH}"),

@@ -1,9 +1,13 @@
 //! Information about this machine: the current user, cache directories, and the description that accompanies measurements.
 
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use cargo_metadata::MetadataCommand;
+use nix::unistd::{AccessFlags, access};
 
 use crate::run;
 
@@ -16,16 +20,79 @@ pub(crate) fn is_root() -> Result<bool> {
     Ok(std::fs::metadata("/proc/self").context("cannot read /proc/self")?.uid() == 0)
 }
 
-/// Checks that this process runs as root, so that a command can fail before a long build. `what` names the command in the
-/// error.
+/// Returns why this process cannot run the tests that configure the kernel, with the remedy.
+pub(crate) fn why_not_root() -> Option<String> {
+    if tartan_privileges::is_privileged() && tartan_privileges::is_in_user_namespace() {
+        return Some(
+            "cannot load BPF programs in a user namespace; run the command as the host's root".into(),
+        );
+    }
+    why_no_namespace()
+}
+
+fn why_no_namespace() -> Option<String> {
+    let denied = tartan_privileges::try_as_root().err()?;
+    Some(format!("{denied}; {}", tartan_privileges::NEEDS_ROOT))
+}
+
+/// Lets a command fail before a long build. `what` names the command in the error.
 ///
 /// # Errors
-/// Fails if the effective user is not root.
+/// Fails if this process cannot create network namespaces as root.
 pub(crate) fn require_root(what: &str) -> Result<()> {
-    if !is_root()? {
-        bail!("{what} creates network namespaces and needs root: run it again as root");
+    if let Some(reason) = why_not_root() {
+        bail!("{what} {reason}");
     }
     Ok(())
+}
+
+/// Returns why no lab can run here, not even in a user namespace, with the remedy.
+///
+/// # Errors
+/// Fails if this program cannot start itself.
+pub(crate) fn why_no_lab() -> Result<Option<String>> {
+    if tartan_privileges::is_privileged() {
+        return Ok(why_no_namespace());
+    }
+    // A process cannot leave a user namespace, so a child tries it.
+    let output = Command::new(std::env::current_exe()?).arg("probe-user-namespace").output()?;
+    if output.status.success() {
+        return Ok(None);
+    }
+    let message = String::from_utf8_lossy(&output.stderr);
+    Ok(Some(format!(
+        "{}; {}",
+        message.trim().trim_start_matches("error: "),
+        tartan_privileges::user_namespace_remedy()
+    )))
+}
+
+/// Returns cargo's target directory.
+///
+/// # Errors
+/// Fails if cargo cannot read the workspace.
+pub(crate) fn target_directory(root: &Path) -> Result<PathBuf> {
+    let metadata = MetadataCommand::new().manifest_path(root.join("Cargo.toml")).no_deps().exec();
+    Ok(metadata.context("cargo metadata failed")?.target_directory.into())
+}
+
+/// Restarts this program with a home directory below `target`, if the user has none for caches, as `nobody` does.
+///
+/// # Errors
+/// Fails if that directory cannot be written either.
+pub(crate) fn ensure_home(root: &Path) -> Result<()> {
+    if std::env::var_os("HOME").is_some_and(|home| access(home.as_os_str(), AccessFlags::W_OK).is_ok()) {
+        return Ok(());
+    }
+    let home = target_directory(root)?.join("home");
+    std::fs::create_dir_all(&home).with_context(|| format!("cannot create {}", home.display()))?;
+    access(&home, AccessFlags::W_OK).with_context(|| format!("cannot write to {}", home.display()))?;
+    println!("the home directory cannot be written, so caches go to {}", home.display());
+    Err(Command::new(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1))
+        .env("HOME", home)
+        .exec()
+        .into())
 }
 
 /// Returns the path of a cache directory under `~/.cache`. The directory may not exist yet.
@@ -67,7 +134,7 @@ fn commit(root: &Path) -> String {
 }
 
 /// Returns a `git` command for the workspace. The command works even if the checkout belongs to another user.
-pub(crate) fn git(root: &Path, arguments: &[&str]) -> std::process::Command {
+pub(crate) fn git(root: &Path, arguments: &[&str]) -> Command {
     let mut command = run::command("git", root, &["-c", &format!("safe.directory={}", root.display())]);
     command.args(arguments);
     command

@@ -24,6 +24,7 @@ mod target;
 mod test;
 mod testing;
 mod tidy;
+mod try_files;
 mod try_lab;
 mod web;
 mod workflows;
@@ -38,7 +39,7 @@ const EXAMPLES: &str = "\
 Examples:
   cargo xtask try                     a cluster of three nodes on this machine, with a connectivity check
   cargo xtask try --family dual       the same with IPv4 and IPv6
-  cargo xtask test                    everything CI runs
+  cargo xtask test                    the lints and the default tests
   cargo xtask test --only unit        one step of it
   cargo xtask tidy                    only the lints for the workspace, a second or two
   cargo xtask bless                   accept the new snapshots, then read the diff";
@@ -53,9 +54,9 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Start a lab of three nodes and six pods, and show its status and connectivity (root).
+    /// Start a lab of three nodes and six pods, and show its status and connectivity.
     Try(try_lab::Options),
-    /// Run everything CI runs and end with one line `N passed, N failed, N skipped` (root).
+    /// Run the lints and tests, and end with one line `N passed, N failed, N skipped`.
     Test(test::Options),
     /// Check the workspace: layers, names, unsafe code, the agent's structure, decisions.
     #[command(
@@ -85,6 +86,9 @@ enum Verb {
     Bench,
     /// Run the long tests (random faults, killed agents, thousands of pods) and print their results (root).
     Soak(soak::Options),
+    /// Fail unless a lab could run in a user namespace.
+    #[command(hide = true)]
+    ProbeUserNamespace,
 }
 
 fn main() -> ExitCode {
@@ -101,6 +105,7 @@ fn dispatch(verb: Verb, root: &std::path::Path) -> Result<ExitCode> {
     match verb {
         Verb::Try(options) => try_lab::run(root, &options)?,
         Verb::Test(options) => return test::run(root, &options),
+        Verb::ProbeUserNamespace => tartan_privileges::enter_user_namespace()?,
         Verb::Tidy => tidy::run(root)?,
         Verb::Bless => bless::run(root)?,
         Verb::Dist(options) => dist::run(root, &options)?,

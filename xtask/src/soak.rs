@@ -50,7 +50,7 @@ pub(crate) struct Options {
 /// Fails if the user is not root, a row fails, or a signal stops the run. No lab is left running in any case.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     machine::require_root("`cargo xtask soak`")?;
-    debian::ensure(&[debian::TO_BUILD, debian::TO_TEST].concat())?;
+    debian::ensure_all()?;
     let stop = Stop::on_signals()?;
     let (mut table, mut failed) = (HEADER.to_owned(), Vec::new());
     for row in rows::chosen(&options.only) {

@@ -58,12 +58,14 @@ impl Target {
 
     /// Builds dynamically linked programs, and returns their directory.
     pub(crate) fn build(self, root: &Path) -> Result<PathBuf> {
+        debian::ensure(debian::TO_BUILD)?;
         run::shown(self.cargo(root, "build").args(PROGRAMS.map(|program| format!("--package={program}"))))?;
         Ok(self.output(root).join("release"))
     }
 
     /// Builds statically linked programs, and returns their directory.
     pub(crate) fn build_static(self, root: &Path) -> Result<PathBuf> {
+        debian::ensure(debian::TO_BUILD)?;
         // Since Debian 13, libelf depends on zstd. No crate links zstd, so add it explicitly.
         let libelf = run::captured(&mut run::command("pkg-config", root, &["--static", "--libs", "libelf"]))?;
         let zstd: &[&str] = if libelf.contains("-lzstd") { &["-l", "zstd"] } else { &[] };

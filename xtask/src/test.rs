@@ -4,19 +4,20 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::crates::Crates;
 use crate::stop::Stop;
-use crate::testing::{self, Filter, Golden, Part, Selection, Tally};
+use crate::testing::{self, Conditions, Filter, Golden, Part, Settings, Tally};
 use crate::{debian, deny, envoy, kernels, kubernetes, machine, releases, run, tidy, web, workflows};
 
 const EXAMPLES: &str = "\
 Examples:
-  cargo xtask test                              everything, as CI does
-  cargo xtask test --all                        the same after filling every cache; avoidable skips fail
+  cargo xtask test                              the lints and the default tests
+  cargo xtask test --all                        the lints and all tests; avoidable skips fail (root)
   cargo xtask test host_port                    the tests whose name contains host_port
+  cargo xtask test host_port --repeat 10        ten times each, to find a race
   cargo xtask test --changed                    the tests of the packages that you changed
   cargo xtask test --list                       the steps and what each one runs
   cargo xtask test --only clippy --only unit    two of them
@@ -31,9 +32,15 @@ pub(crate) struct Options {
     /// List the steps without running them.
     #[arg(long)]
     list: bool,
-    /// Fill every cache first, and fail on a skipped test unless the kernel lacks a feature that it needs.
+    /// Run all tests. Fill every cache first, and fail on a skipped test unless the kernel lacks a feature that it needs.
     #[arg(long)]
     all: bool,
+    /// Fail on skipped tests as --all does, unless this process cannot create network namespaces.
+    #[arg(long)]
+    strict: bool,
+    /// Run each test this many times. Every failure counts.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    repeat: u16,
     #[command(flatten)]
     filter: Filter,
     /// How many scenarios run at once; half as many mostly idle ones run in addition [default: the number of cores plus 2].
@@ -64,18 +71,22 @@ const EXTRA_CONCURRENT_TESTS: usize = 2;
 /// Runs the selected steps. The last line of output gives the totals of all tests.
 ///
 /// # Errors
-/// Fails if a selected step needs root and the user is not root. A failed step is not an error: it is printed, and results in
-/// exit code 1.
+/// Fails if `--all` lacks privileges. A failed step is not an error: it is printed, and results in exit code 1.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
     if options.list {
         list();
         return Ok(ExitCode::SUCCESS);
     }
     let steps = chosen(options);
-    // With a filter, check privileges later: only the build shows whether the steps that need root have any matching tests.
-    if options.filter.is_empty() {
-        steps.iter().try_for_each(|step| step.check_privileges())?;
+    if steps.contains(&Step::Caches) {
+        machine::require_root("`cargo xtask test --all`")?;
     }
+    machine::ensure_home(root)?;
+    let obstacle = machine::why_not_root();
+    if let Some(obstacle) = &obstacle {
+        println!("Tests that configure the kernel will be skipped: {obstacle}");
+    }
+    let is_whole = options.only.is_empty() && options.filter.is_empty();
     let stop = Stop::on_signals()?;
     let cores = std::thread::available_parallelism()?.get();
     let labs = options.labs.map_or(cores + EXTRA_CONCURRENT_TESTS, usize::from);
@@ -84,7 +95,9 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
         stop,
         cores,
         labs,
-        is_whole: options.only.is_empty() && options.filter.is_empty(),
+        is_whole,
+        forbids_skips: options.all || options.strict && obstacle.is_none(),
+        conditions: Conditions { is_quick: is_whole && !options.all, obstacle },
         crates: Crates::restore(root)?,
         options,
         is_linted: false,
@@ -97,7 +110,7 @@ impl Step {
     /// Returns a description of the step for display.
     fn purpose(self) -> &'static str {
         match self {
-            Step::Packages => "install missing Debian packages, look for rustfmt and clippy",
+            Step::Packages => "install missing Debian packages, rustfmt and clippy",
             Step::Format => "cargo fmt --all --check",
             Step::Clippy => "cargo clippy --workspace --all-targets -- -D warnings",
             Step::Tidy => "lints for the workspace (cargo xtask tidy)",
@@ -111,15 +124,6 @@ impl Step {
             Step::Unit => "the tests of all packages but tartan-scenarios and tartan-kubernetes",
             Step::Scenarios => "the tests of tartan-scenarios: labs in network namespaces (root)",
             Step::Kubernetes => "the tests of tartan-kubernetes: real kubelets and container runtimes (root)",
-        }
-    }
-
-    fn check_privileges(self) -> Result<()> {
-        match self {
-            Step::Caches | Step::Scenarios | Step::Kubernetes => {
-                machine::require_root(&format!("the step `{}`", self.name()))
-            }
-            _ => Ok(()),
         }
     }
 
@@ -152,8 +156,10 @@ struct Run<'a> {
     stop: Stop,
     cores: usize,
     labs: usize,
-    /// True if the run includes every step and every test.
+    /// True if no option selects steps or tests.
     is_whole: bool,
+    forbids_skips: bool,
+    conditions: Conditions,
     crates: Crates<'a>,
     options: &'a Options,
     /// True if the build step has already run clippy on every target without warnings.
@@ -180,6 +186,9 @@ impl Run<'_> {
         if failures.is_empty() && !self.options.filter.names.is_empty() && self.tally == Tally::default() {
             failures.push("FAILED: no test matches the filter".into());
         }
+        if let Err(error) = self.report_times() {
+            println!("warning: {error:#}");
+        }
         println!("\ntotal: {}", run::format_duration(begin.elapsed()));
         for failure in &failures {
             println!("{failure}");
@@ -189,6 +198,10 @@ impl Run<'_> {
         }
         println!("{}{}", self.tally.reasons(), self.tally);
         if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    }
+
+    fn report_times(&mut self) -> Result<()> {
+        self.tally.times.report(&machine::target_directory(self.root)?.join("test-times.tsv"))
     }
 
     fn timed(&mut self, step: Step) -> Result<()> {
@@ -203,7 +216,7 @@ impl Run<'_> {
 
     fn step(&mut self, step: Step) -> Result<()> {
         match step {
-            Step::Packages => packages(self.root),
+            Step::Packages => self.packages(),
             Step::Format => run::shown(&mut run::cargo(self.root, &["fmt", "--all", "--check"])),
             Step::Clippy if self.is_linted => {
                 println!("clippy has checked every target during the build");
@@ -214,44 +227,72 @@ impl Run<'_> {
             }
             Step::Tidy => tidy::run(self.root),
             Step::Deny => deny::run(self.root),
-            Step::Web => web::run(self.root),
+            Step::Web => self.web(),
             Step::Build => self.build(),
             Step::Unit => self.tests(Part::Unit, self.cores + EXTRA_CONCURRENT_TESTS),
             Step::Workflows => self.workflows(),
-            Step::Caches => step.check_privileges().and_then(|()| fill_caches(self.root)),
-            Step::Scenarios => self.in_labs(step, Part::Scenarios),
-            Step::Kubernetes => self.in_labs(step, Part::Kubernetes),
+            Step::Caches => fill_caches(self.root),
+            Step::Scenarios => self.tests(Part::Scenarios, self.labs),
+            // Tests without kubelets are mostly idle, but starting an API server occupies a core.
+            Step::Kubernetes => self.tests(Part::Kubernetes, self.cores + 1),
         }
     }
 
-    /// Runs the scenarios or the Kubernetes tests, which need root and downloads. Does nothing if the filter selects none of
-    /// them.
-    fn in_labs(&mut self, step: Step, part: Part) -> Result<()> {
-        let programs = testing::programs(self.root, part, &self.options.filter)?;
-        if programs.is_empty() {
-            return Ok(());
+    /// Installs what this run needs. Only the packages for the build are indispensable.
+    fn packages(&mut self) -> Result<()> {
+        let mut packages = [debian::TO_BUILD, debian::TO_TEST].concat();
+        if self.conditions.obstacle.is_none() {
+            packages.extend(debian::FOR_LABS);
         }
-        step.check_privileges()?;
-        if part == Part::Scenarios {
-            // `cargo test --test FILE` does not build the programs of other packages.
-            if !self.options.filter.files.is_empty() {
-                self.build()?;
+        if self.options.all {
+            packages.extend(debian::FOR_ALL_TESTS);
+        }
+        if self.is_whole && !web::has_npm(self.root) {
+            packages.extend(web::PACKAGES);
+        }
+        if let Err(error) = debian::ensure(&packages) {
+            if self.forbids_skips || debian::lacks(debian::TO_BUILD) {
+                return Err(error);
             }
-            envoy::run(self.root)?;
-            return self.tests(part, self.labs);
+            println!("{error:#}\nThe tests that need these packages will be skipped.");
+            if self.conditions.obstacle.is_none()
+                && debian::lacks(&[debian::TO_TEST, debian::FOR_LABS].concat())
+            {
+                self.conditions.obstacle =
+                    Some("Debian packages are missing: cargo xtask test --only packages".into());
+            }
         }
-        // Tests without kubelets are mostly idle, but starting an API server occupies a core.
-        let at_once = self.cores + 1;
-        kubernetes::with_cluster(self.root, &programs, || self.tests(part, at_once))
+        for (verb, component) in [("fmt", "rustfmt"), ("clippy", "clippy")] {
+            if !run::works(&mut run::cargo(self.root, &[verb, "--version"])) {
+                run::shown(&mut run::command("rustup", self.root, &["component", "add", component]))
+                    .with_context(|| format!("`cargo {verb}` is missing; install {component}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn web(&mut self) -> Result<()> {
+        // In a whole run, the first step has tried this already.
+        if !self.is_whole && !web::has_npm(self.root) {
+            debian::ensure(web::PACKAGES)?;
+        }
+        if !web::has_npm(self.root) {
+            return self.skip("the web page is not checked, because npm is not in PATH");
+        }
+        web::run(self.root)
     }
 
     fn workflows(&mut self) -> Result<()> {
-        const MISSING: &str =
-            "the workflow is not checked, because neither actionlint nor micromamba is in PATH";
         if !workflows::check(self.root)? {
-            ensure!(!self.options.all, MISSING);
-            self.tally.skip(MISSING);
+            return self
+                .skip("the workflow is not checked, because neither actionlint nor micromamba is in PATH");
         }
+        Ok(())
+    }
+
+    fn skip(&mut self, reason: &str) -> Result<()> {
+        ensure!(!self.forbids_skips, "{reason}");
+        self.tally.skip(reason);
         Ok(())
     }
 
@@ -271,14 +312,31 @@ impl Run<'_> {
     }
 
     fn tests(&mut self, part: Part, at_once: usize) -> Result<()> {
-        let selection = Selection {
-            part,
-            filter: &self.options.filter,
-            forbids_skips: self.options.all,
+        let tests = testing::select(self.root, part, &self.options.filter, &self.conditions)?;
+        let has_tests = tests.running().next().is_some();
+        if tests.exceeds_default_run {
+            debian::ensure_all()?;
+        }
+        if part == Part::Scenarios && has_tests {
+            // `cargo test --test FILE` does not build the programs of other packages.
+            if !self.options.filter.files.is_empty() {
+                self.build()?;
+            }
+            if tests.exceeds_default_run {
+                envoy::run(self.root)?;
+            }
+        }
+        let settings = Settings {
+            repeat: self.options.repeat.into(),
+            forbids_skips: self.forbids_skips,
             at_once,
             golden: Golden::Check,
         };
-        testing::run(self.root, &selection, &self.stop, &mut self.tally)
+        let mut run = || testing::run(self.root, &tests, &settings, &self.stop, &mut self.tally);
+        if part == Part::Kubernetes && has_tests {
+            return kubernetes::with_cluster(self.root, &tests, run);
+        }
+        run()
     }
 }
 
@@ -288,16 +346,6 @@ fn fill_caches(root: &Path) -> Result<()> {
     kubernetes::fetch(root)?;
     kernels::run(root)?;
     releases::run(root)
-}
-
-fn packages(root: &Path) -> Result<()> {
-    debian::ensure(&[debian::TO_BUILD, debian::TO_TEST].concat())?;
-    for component in ["fmt", "clippy"] {
-        if !run::works(&mut run::cargo(root, &[component, "--version"])) {
-            bail!("`cargo {component}` is missing: rustup component add rustfmt clippy");
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -3,28 +3,31 @@
 mod choice;
 mod filter;
 mod leftovers;
+mod needs;
 mod process;
 mod report;
 mod runner;
 mod suite;
+mod times;
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 
 use crate::lock::Lock;
+use crate::run as start;
 use crate::stop::Stop;
-use crate::{machine, run as start};
 pub(crate) use filter::Filter;
+pub(crate) use needs::Conditions;
 use process::Limits;
 use report::Report;
 pub(crate) use report::{SKIPPED, Tally};
 use runner::Runner;
-use suite::{Split, Suite};
+pub(crate) use suite::Split;
+use suite::Suite;
 
-/// The time limits for one test. On two cores, the slowest test takes a quarter of the `end` limit.
+/// The time limits for one test.
 const LIMITS: Limits = Limits { slow: Duration::from_secs(60), end: Duration::from_secs(240) };
 
 /// A group of the workspace's tests, by the environment that they need.
@@ -49,10 +52,10 @@ impl Part {
     }
 }
 
-/// Which tests to run, and how.
-pub(crate) struct Selection<'a> {
-    pub(crate) part: Part,
-    pub(crate) filter: &'a Filter,
+/// How to run tests.
+pub(crate) struct Settings {
+    /// How often each test runs.
+    pub(crate) repeat: usize,
     /// Whether a skipped test counts as failed, unless it was skipped because the kernel lacks a feature.
     pub(crate) forbids_skips: bool,
     /// How many tests run concurrently. This does not apply to tests that need exclusive use of the machine.
@@ -70,28 +73,38 @@ pub(crate) enum Golden {
     Accept,
 }
 
-/// Builds the selected tests, and returns the names of the test programs that contain at least one of them.
-pub(crate) fn programs(root: &Path, part: Part, filter: &Filter) -> Result<BTreeSet<String>> {
-    let Split { alone, waiting, busy } = Suite::build(root, part, filter)?.split()?;
-    Ok(alone.into_iter().flatten().chain(waiting).chain(busy).map(|test| test.target).collect())
-}
-
-/// Builds the selected tests, runs all of them and adds the result to `tally`.
+/// Builds the selected tests, and sorts out those that do not run.
 ///
 /// # Errors
-/// Fails if the build fails, a test fails, or a signal stops the run.
-pub(crate) fn run(root: &Path, selection: &Selection<'_>, stop: &Stop, tally: &mut Tally) -> Result<()> {
-    let suite = Suite::build(root, selection.part, selection.filter)?;
-    let tests = suite.split()?;
-    if machine::is_root()? {
-        keep_namespace_folder(root)?;
+/// Fails if the build fails, or if a list in a Cargo.toml names no test.
+pub(crate) fn select(root: &Path, part: Part, filter: &Filter, conditions: &Conditions) -> Result<Split> {
+    Suite::build(root, part, filter)?.split(conditions)
+}
+
+/// Runs the tests and adds the result to `tally`.
+///
+/// # Errors
+/// Fails if a test fails, or a signal stops the run.
+pub(crate) fn run(
+    root: &Path,
+    tests: &Split,
+    settings: &Settings,
+    stop: &Stop,
+    tally: &mut Tally,
+) -> Result<()> {
+    if tartan_privileges::is_privileged()
+        && let Err(error) = keep_namespace_folder(root)
+    {
+        println!("warning: {error:#}");
     }
-    let report = Report::new(
-        tests.alone.iter().chain([&tests.waiting, &tests.busy]).map(Vec::len).sum(),
-        selection.forbids_skips,
-    );
-    let runner = Runner { root, limits: LIMITS, golden: selection.golden, stop, report: &report };
-    let outcome = run_all(&runner, &tests, selection.at_once);
+    let report =
+        Report::new(tests.running().count() * settings.repeat + tests.skipped.len(), settings.forbids_skips);
+    for (test, reason) in &tests.skipped {
+        report.record_skip(test, reason);
+    }
+    tally.left_to_all += tests.left_to_all;
+    let runner = Runner { root, limits: LIMITS, golden: settings.golden, stop, report: &report };
+    let outcome = run_all(&runner, tests, settings);
     let result = report.finish();
     let failed = result.failed;
     tally.add(result);
@@ -105,13 +118,15 @@ pub(crate) fn run(root: &Path, selection: &Selection<'_>, stop: &Stop, tally: &m
 
 /// Runs the tests that can share the machine. Then runs the exclusive tests one at a time, or in the groups that their
 /// Cargo.toml defines.
-fn run_all(runner: &Runner<'_>, tests: &Split, at_once: usize) -> Result<()> {
-    let Split { alone, waiting, busy } = tests;
+fn run_all(runner: &Runner<'_>, tests: &Split, settings: &Settings) -> Result<()> {
+    let busy = vec![tests.busy.as_slice(); settings.repeat].concat();
+    let waiting = vec![tests.waiting.as_slice(); settings.repeat].concat();
+    let alone = vec![tests.alone.as_slice(); settings.repeat].concat();
     if !(waiting.is_empty() && busy.is_empty()) {
         let _lock = Lock::shared(runner.stop)?;
-        runner.run(busy, waiting, at_once);
+        runner.run(&busy, &waiting, settings.at_once);
     }
-    for tests in alone {
+    for tests in &alone {
         let _lock = Lock::alone(runner.stop)?;
         runner.run(tests, &[], tests.len());
     }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::{debian, machine, run};
+use crate::{debian, machine, run, try_files};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,8 +21,6 @@ const DEFAULTS: [(&str, &str); 3] = [("--preset", "flannel"), ("--nodes", "3"), 
 /// The name of the extra lab that is started to show the web UI, if the first lab is not the demo.
 const DEMO_NAME: &str = "demo";
 const DEFAULT_NAME: &str = "lab";
-/// The directory with one subdirectory of node files for each lab.
-const LABS: &str = "/run/tartan-lab";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -35,17 +33,19 @@ pub(crate) struct Options {
 /// Builds the programs, starts the lab, shows its status, and offers to take it down.
 ///
 /// # Errors
-/// Fails if the user is not root, the build or the lab fails, or a pod cannot reach another pod.
+/// Fails if the build or the lab fails, or a pod cannot reach another pod.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
-    machine::require_root("`cargo xtask try`")?;
+    if let Some(reason) = machine::why_no_lab()? {
+        return try_files::run(root, &reason);
+    }
     println!("1/4 checking the build dependencies");
     debian::ensure(debian::TO_BUILD)?;
     println!("\n2/4 building the three programs (minutes the first time, seconds after)");
     let words = ["build", "--profile", "try", "-p", "tartan", "-p", "tartand", "-p", "tartan-cni"];
     // `--no-default-features` leaves out the `kubernetes` store.
     run::shown(run::cargo(root, &words).arg("--no-default-features"))?;
-    let lab =
-        Lab { root, program: program(root)?, name: value_of(&options.up, "--name").unwrap_or(DEFAULT_NAME) };
+    let program = machine::target_directory(root)?.join("try/tartan");
+    let lab = Lab { root, program, name: value_of(&options.up, "--name").unwrap_or(DEFAULT_NAME) };
     println!("\n3/4 starting the lab `{}`", lab.name);
     lab.up(&options.up)?;
     println!("\n4/4 checking status and connectivity");
@@ -80,7 +80,7 @@ struct Lab<'a> {
 
 impl Lab<'_> {
     fn up(&self, flags: &[String]) -> Result<()> {
-        if Path::new(LABS).join(self.name).is_dir() {
+        if self.is_up() {
             println!("the lab is already running, and keeps the programs that it was started with");
             println!("(to start a new lab, first run: {})", self.down_command());
             return Ok(());
@@ -91,6 +91,12 @@ impl Lab<'_> {
             .with_context(|| format!("the lab did not start; clean up with `{}`", self.down_command()))?;
         println!("up after {}", run::format_duration(begin.elapsed()));
         Ok(())
+    }
+
+    /// Returns true if the lab is up and belongs to this user.
+    fn is_up(&self) -> bool {
+        let words = ["lab", "node", "exec", "--name", self.name, "wire", "--", "true"];
+        run::works(&mut run::command(&self.program, self.root, &words))
     }
 
     fn show(&self) -> Result<()> {
@@ -140,14 +146,6 @@ impl Lab<'_> {
     fn display_path(&self) -> String {
         self.program.strip_prefix(self.root).unwrap_or(&self.program).display().to_string()
     }
-}
-
-/// Returns the path of `tartan` in cargo's target directory. The programs that `tartan lab` starts are in the same directory.
-fn program(root: &Path) -> Result<PathBuf> {
-    let mut question = cargo_metadata::MetadataCommand::new();
-    let answer =
-        question.manifest_path(root.join("Cargo.toml")).no_deps().exec().context("cargo metadata failed")?;
-    Ok(answer.target_directory.join("try/tartan").into_std_path_buf())
 }
 
 fn up_arguments(flags: &[String]) -> Vec<String> {

@@ -79,6 +79,10 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
     } else if shared.selects_many() {
         verb.check_for_many(&shared)?;
     }
+    // These two commands have something to do before they enter a lab.
+    if !matches!(verb, Verb::Lab(_) | Verb::Ui(_)) {
+        shared.enter_lab()?;
+    }
     match verb {
         Verb::Lab(verb) => return lab::run(verb, shared.lab.as_deref(), shared.output),
         Verb::Status => return inspect::status(&shared),

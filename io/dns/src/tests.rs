@@ -12,7 +12,6 @@ use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use nix::net::if_::if_nametoindex;
 use nix::sched::{CloneFlags, unshare};
-use nix::unistd::geteuid;
 use tempfile::TempDir;
 
 use super::*;
@@ -344,8 +343,7 @@ fn a_timeout_of_zero_leaves_time_for_an_answer() {
 
 #[test]
 fn a_link_local_resolver_is_asked_on_its_own_link() {
-    if !geteuid().is_root() {
-        eprintln!("SKIPPED: creating network namespaces requires root");
+    if tartan_testkit::lacks_namespaces() {
         return;
     }
     // Two resolvers have the same address on different links. The new namespace applies only to the new thread, and to the

@@ -40,6 +40,8 @@ const FORMER_SYSCTLS: [SysctlKey; 2] = [SysctlKey::TcpBeLiberal, SysctlKey::TcpI
 pub enum FastPathError {
     #[error("this kernel cannot load the flow cache, which needs Linux 6.1 with BTF and connection tracking")]
     Unsupported(#[source] Option<BpfError>),
+    #[error("BPF needs root on the host, and this agent runs in a user namespace")]
+    UserNamespace,
     #[error("the uplink {0} is not an Ethernet interface")]
     NoEthernet(IfName),
     /// A bridge tracks its packets before the cache sees them.
@@ -195,6 +197,9 @@ impl FastPath {
         node: &mut Node<'_>,
         links: impl Iterator<Item = u32>,
     ) -> Result<(), FastPathError> {
+        if tartan_privileges::is_in_user_namespace() {
+            return Err(FastPathError::UserNamespace);
+        }
         if self.shared.followed.is_none() {
             let mut previous = links.filter_map(|link| node.hooks(link).egress_program());
             self.shared.followed = previous.next().and_then(FollowedConnections::of_program);

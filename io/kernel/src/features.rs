@@ -11,11 +11,14 @@ use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, L
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use tartan_bpf::{CacheLoader, Guards, Pins, SharedMaps};
-use tartan_dataplane::nftables::TableFamily;
-use tartan_dataplane::{Parts, Ruleset};
+use tartan_dataplane::nftables::{Statement, Table, TableFamily};
+use tartan_dataplane::{Parts, Ruleset, lookups, services};
 use tartan_model::Family;
 
-use crate::{Batch, DenialLog, FlowLogError, Kernel, Marks, NetnsError, Nftables, Request, Rtnl, netns};
+use crate::nft::TemporaryTable;
+use crate::{
+    Batch, DenialLog, FlowLogError, Kernel, Marks, NetnsError, Nftables, PacketQueue, Request, Rtnl, netns,
+};
 
 const BPF_MOUNT: &str = "/sys/fs/bpf";
 
@@ -37,6 +40,10 @@ pub enum KernelFeature {
     WireGuard,
     BpfGuards,
     FlowCache,
+    /// The table for Services, with session affinity.
+    Services,
+    /// The table and the queue that hold DNS answers.
+    DnsQueue,
 }
 
 /// The result of a test.
@@ -87,6 +94,16 @@ impl KernelFeature {
             KernelFeature::BpfGuards | KernelFeature::FlowCache if is_locked_down() => {
                 return Err("the kernel runs with lockdown=confidentiality".into());
             }
+            KernelFeature::BpfGuards | KernelFeature::FlowCache
+                if tartan_privileges::is_in_user_namespace() =>
+            {
+                return Ok(Support::Unknown("BPF cannot be tested in a user namespace".into()));
+            }
+            KernelFeature::Services => create_tables(&[services::table(&services::Options {
+                timeouts: vec![1],
+                has_loopback: true,
+            })])?,
+            KernelFeature::DnsQueue => create_dns_queue()?,
             KernelFeature::BpfGuards => match mount_private_bpf() {
                 Ok(pins) => drop(Guards::load(pins)?),
                 Err(errno) => {
@@ -107,9 +124,24 @@ fn create_table(family: TableFamily) -> Result<(), Box<dyn Error>> {
         host_ports: true,
         ..Parts::default()
     };
-    let (ruleset, mut batch) = (Ruleset { refuses_plain: true, ..Ruleset::of(parts) }, Batch::default());
-    for table in ruleset.tables(false, None).iter().filter(|table| table.id.family == family) {
-        batch.add_table(family, table.id.name, 0);
+    let mut tables = Ruleset { refuses_plain: true, ..Ruleset::of(parts) }.tables(false, None);
+    tables.retain(|table| table.id.family == family);
+    create_tables(&tables)
+}
+
+fn create_dns_queue() -> Result<(), Box<dyn Error>> {
+    let mut table = TemporaryTable::create(&lookups::table())?;
+    drop(PacketQueue::open(lookups::QUEUE)?);
+    if table.put_chain(lookups::hold_chain(Statement::Queue)).is_err() {
+        table.put_chain(lookups::hold_chain(Statement::XtablesQueue))?;
+    }
+    Ok(())
+}
+
+fn create_tables(tables: &[Table]) -> Result<(), Box<dyn Error>> {
+    let mut batch = Batch::default();
+    for table in tables {
+        batch.add_table(table.id.family, table.id.name, 0);
         batch.fill_table(table);
     }
     let refusal = Nftables::open()?.commit(&batch).err().into_iter().flatten().next();

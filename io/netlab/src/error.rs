@@ -45,13 +45,13 @@ pub(crate) fn gather(
     if failed.is_empty() { Ok(()) } else { anyhow::bail!("{what}: {}", failed.join("\n  ")) }
 }
 
-/// Checks that the process runs as root, which is required to create network namespaces.
+/// Checks that the process is root, on the host or after [`crate::rootless::enter`].
 ///
 /// # Errors
-/// Returns [`Usage`] if the user is not root.
+/// Returns [`Usage`] if it is not, or if it lacks capabilities.
 pub fn require_root() -> anyhow::Result<()> {
-    if nix::unistd::geteuid().is_root() {
+    if tartan_privileges::is_privileged() {
         return Ok(());
     }
-    anyhow::bail!(Usage("a lab uses network namespaces, which requires root: try again with sudo".into()))
+    anyhow::bail!(Usage(format!("only root can use this lab: {}", tartan_privileges::NEEDS_ROOT)))
 }

@@ -16,7 +16,7 @@ use tartan_model::PodName;
 
 use crate::error::{Usage, require_root};
 use crate::names::{LabName, OUTSIDE, WIRE};
-use crate::wire;
+use crate::{rootless, wire};
 
 /// The exit codes that a shell uses for a command that is not found, and for one that cannot be executed.
 const NOT_FOUND: u8 = 127;
@@ -73,7 +73,15 @@ fn exec_in(
         let bind = |()| mount(Some(&file), "/etc/resolv.conf", None::<&str>, MsFlags::MS_BIND, None::<&str>);
         make_mounts_private().and_then(bind).context("cannot give the pod its own /etc/resolv.conf")?;
     }
-    let error = Command::new(program).args(arguments).exec();
+    let mut command = Command::new(program);
+    if rootless::is_inside()
+        && let Some(mut path) = std::env::var_os("PATH")
+    {
+        // An ordinary user's PATH lacks programs such as nft.
+        path.push(":/usr/sbin:/sbin");
+        command.env("PATH", path);
+    }
+    let error = command.args(arguments).exec();
     let exit_code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
     Ok(NotStarted { exit_code, message: format!("cannot run {}: {error}", program.to_string_lossy()) })
 }
@@ -81,7 +89,8 @@ fn exec_in(
 /// Mounts a private /sys that shows the links of the process's network namespace, as `ip netns exec` does (ip-netns(8)).
 fn remount_sysfs() -> nix::Result<()> {
     make_mounts_private()?;
-    umount2("/sys", MntFlags::MNT_DETACH)?;
+    // In a user namespace, the host's mount is locked, and the new one covers it (mount_namespaces(7)).
+    umount2("/sys", MntFlags::MNT_DETACH).ok();
     mount(Some("sysfs"), "/sys", Some("sysfs"), MsFlags::empty(), None::<&str>)
 }
 

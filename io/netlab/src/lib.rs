@@ -27,6 +27,7 @@ mod progress;
 pub mod racks;
 mod random;
 pub mod respond;
+pub mod rootless;
 pub mod router;
 mod shared;
 pub mod state;

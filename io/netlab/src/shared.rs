@@ -59,7 +59,7 @@ pub(crate) fn leave() -> Result<()> {
 }
 
 /// Serializes changes to the shared directories. Each change inspects them first, and another lab must not act in between.
-fn lock() -> Result<Flock<File>> {
+pub(crate) fn lock() -> Result<Flock<File>> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let parent = File::open(PARENT).with_context(|| format!("cannot open {PARENT}"))?;

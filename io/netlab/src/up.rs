@@ -1,6 +1,7 @@
 //! Creates a lab: the underlay network, nodes, agents and pods.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
@@ -10,7 +11,7 @@ use anyhow::{Context, Error, Result, bail};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::Applied;
-use tartan_model::{Family, NetworkName, PodName};
+use tartan_model::{Family, NetworkName, Path, PodName};
 use tartan_objects::network::Network;
 use tartan_objects::object::Object;
 
@@ -24,7 +25,7 @@ use crate::racks::{self, Racks};
 use crate::state::{self, MAX_NODES, MAX_PODS, NodeState, State};
 use crate::store::LabStore;
 use crate::wire::Layout;
-use crate::{agent, cni, demo, network, parallel, shared, wire};
+use crate::{agent, cni, demo, network, parallel, rootless, shared, wire};
 
 /// Number of pods that are created in parallel.
 const PARALLEL_PODS: usize = 16;
@@ -122,6 +123,14 @@ fn check(options: &Options) -> Result<Object> {
     let network = network::build(&options.preset, &options.families, &options.settings)?;
     let resolved = resolve(&network)?;
     racks::check(options, &resolved)?;
+    if rootless::is_inside()
+        && resolved.paths.contains(&Path::Sleeve)
+        && let Err(error) = File::options().read(true).write(true).open("/dev/net/tun")
+    {
+        bail!(Usage(format!(
+            "this network needs /dev/net/tun: {error}; start the lab as root, or give all users access, as udev does: sudo chmod 666 /dev/net/tun"
+        )));
+    }
     if options.demo && !resolved.policy {
         bail!(Usage("--demo needs network policy: use --preset canal, calico or weave".into()));
     }
@@ -208,6 +217,9 @@ impl LabBuilder<'_> {
         })?;
         self.progress.step(nodes.len(), &format!("creating the underlay network and {} nodes", nodes.len()));
         wire::create(lab, self.layout())?;
+        if rootless::is_inside() {
+            rootless::start_holder(lab, self.programs)?;
+        }
         store.start(lab, *underlay)?;
         if self.options.preset == "weave" {
             crate::store::make_password(lab)?;

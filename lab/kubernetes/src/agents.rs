@@ -70,7 +70,7 @@ impl Agents {
     /// Fails with [`Usage`] if the cache is incomplete, and otherwise if an agent does not become healthy in time.
     pub fn up(lab: &LabName, cache: &Cache, setup: Setup<'_>) -> Result<Agents> {
         require_root()?;
-        if let Some(why) = cache.lacks() {
+        if let Some(why) = cache.lacks_api_server(setup.version) {
             bail!(Usage(why));
         }
         let layout = Layout::plain(Family::Ipv4);

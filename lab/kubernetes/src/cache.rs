@@ -51,9 +51,22 @@ impl Cache {
 
     /// Returns the reason why clusters cannot run here, or `None` if the cache is complete.
     pub fn lacks(&self) -> Option<String> {
-        let missing = Release::ALL.into_iter().find(|release| !self.directory(*release).is_dir())?;
+        Release::ALL.into_iter().find_map(|release| self.lacks_path(release, &self.directory(release)))
+    }
+
+    /// Returns the reason why a release's API server cannot run here. It also needs the current etcd and kubectl.
+    pub fn lacks_api_server(&self, release: Release) -> Option<String> {
+        [Release::Current, release]
+            .into_iter()
+            .find_map(|release| self.lacks_path(release, &self.program(release, "kube-apiserver")))
+    }
+
+    fn lacks_path(&self, release: Release, path: &Path) -> Option<String> {
+        if path.exists() {
+            return None;
+        }
         Some(format!(
-            "{missing} is not in {}; download it, with micromamba in PATH: cargo xtask kubernetes fetch",
+            "{release} is not in {}; download it, with micromamba in PATH: cargo xtask kubernetes fetch",
             self.0.display()
         ))
     }
@@ -66,9 +79,18 @@ impl Cache {
         self.0.join(format!("v{}", release.version()))
     }
 
+    /// Returns the directory with only the current API server, etcd and kubectl. It serves until the whole release is there.
+    pub(crate) fn api_server_directory(&self) -> PathBuf {
+        self.0.join(format!("api-server-v{}", Release::Current.version()))
+    }
+
     /// Returns the path of a program of a release.
     pub fn program(&self, release: Release, name: &str) -> PathBuf {
-        self.directory(release).join("bin").join(name)
+        let mut directory = self.directory(release);
+        if release == Release::Current && !directory.is_dir() {
+            directory = self.api_server_directory();
+        }
+        directory.join("bin").join(name)
     }
 
     /// Returns the archive of an image, such as `plain` or `kube-proxy`.

@@ -28,14 +28,7 @@ pub fn fill(cache: &Cache) -> Result<()> {
     if cache.lacks().is_none() {
         return Ok(());
     }
-    if run(Command::new("micromamba").arg("--version")).is_err() {
-        bail!(Usage(
-            "micromamba is needed to download Kubernetes from conda-forge. It is a single program; install it as \
-             https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html describes, and put it in PATH"
-                .into()
-        ));
-    }
-    fs::create_dir_all(cache.root()).with_context(|| format!("cannot create {}", cache.root().display()))?;
+    prepare(cache)?;
     for release in Release::ALL {
         build_once(&cache.directory(release), &format!("the cache of {release}"), |directory| {
             let work = tempfile::tempdir_in(cache.root())?;
@@ -51,18 +44,55 @@ pub fn fill(cache: &Cache) -> Result<()> {
     Ok(())
 }
 
+/// Downloads only what tests without kubelets need of the current release.
+///
+/// # Errors
+/// Fails as [`fill`] does.
+pub fn api_server(cache: &Cache) -> Result<()> {
+    if cache.lacks_api_server(Release::Current).is_none() {
+        return Ok(());
+    }
+    prepare(cache)?;
+    build_once(&cache.api_server_directory(), "the cache of the API server", |directory| {
+        let work = tempfile::tempdir_in(cache.root())?;
+        control_plane(work.path(), &[], directory).map(drop)
+    })?;
+    Ok(())
+}
+
+fn prepare(cache: &Cache) -> Result<()> {
+    if run(Command::new("micromamba").arg("--version")).is_err() {
+        bail!(Usage(
+            "micromamba is needed to download Kubernetes from conda-forge. It is a single program; install it as \
+             https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html describes, and put it in PATH"
+                .into()
+        ));
+    }
+    fs::create_dir_all(cache.root()).with_context(|| format!("cannot create {}", cache.root().display()))?;
+    Ok(())
+}
+
+/// Puts the API server, kubectl and etcd into `directory`. Returns the conda prefix, which also has `more_packages`.
+fn control_plane(work: &Path, more_packages: &[&str], directory: &Path) -> Result<PathBuf> {
+    let [server, client] =
+        ["server", "client"].map(|part| format!("kubernetes-{part}={}", Release::Current.version()));
+    let prefix = conda(work, &[&[server.as_str(), client.as_str()], more_packages].concat())?;
+    take(&prefix.join("bin"), &["kubectl", "kube-apiserver"], &directory.join("bin"))?;
+    Suite::read("trixie", work)?.unpack(&["etcd-server"], &work.join("debian"))?;
+    take(&work.join("debian/usr/bin"), &["etcd"], &directory.join("bin"))?;
+    Ok(prefix)
+}
+
 fn current(work: &Path, directory: &Path) -> Result<()> {
     let version = Release::Current.version();
-    let [server, client] = ["server", "client"].map(|part| format!("kubernetes-{part}={version}"));
     let coredns = format!("coredns={COREDNS}");
-    let prefix = conda(work, &[&server, &client, &coredns, "kubernetes-helm=4", "runc=1.4"])?;
+    let prefix = control_plane(work, &[&coredns, "kubernetes-helm=4", "runc=1.4"], directory)?;
     let debian = work.join("debian");
     // No released Debian has containerd 2.
     Suite::read("sid", work)?.unpack(&["containerd"], &debian)?;
-    Suite::read("trixie", work)?.unpack(&["etcd-server"], &debian)?;
     let (conda, debian, programs) = (prefix.join("bin"), debian.join("usr/bin"), directory.join("bin"));
-    take(&conda, &["kubeadm", "kubelet", "kubectl", "kube-apiserver", "helm", "runc"], &programs)?;
-    take(&debian, &["containerd", "containerd-shim-runc-v2", "ctr", "etcd"], &programs)?;
+    take(&conda, &["kubeadm", "kubelet", "helm", "runc"], &programs)?;
+    take(&debian, &["containerd", "containerd-shim-runc-v2", "ctr"], &programs)?;
     // This runc needs a newer libseccomp than Debian 12 has.
     take(&prefix.join("lib"), &["libseccomp.so.2"], &directory.join("lib"))?;
 

@@ -32,7 +32,11 @@ struct Cli {
 enum Verb {
     /// Download the programs that the cache lacks; exit code 2 if micromamba is missing
     #[command(alias = "build")]
-    Fetch,
+    Fetch {
+        /// Download only what tests without kubelets need
+        #[arg(long)]
+        api_server_only: bool,
+    },
     /// Start a cluster and install Tartan on it
     Up {
         /// The cluster's name
@@ -117,7 +121,8 @@ fn main() -> ExitCode {
 
 fn run(verb: Verb) -> Result<()> {
     match verb {
-        Verb::Fetch => fetch::fill(&Cache::of_user()?),
+        Verb::Fetch { api_server_only: true } => fetch::api_server(&Cache::of_user()?),
+        Verb::Fetch { api_server_only: false } => fetch::fill(&Cache::of_user()?),
         Verb::Up { name, bare, options, manifest } => up(&name, bare, options, &manifest),
         Verb::Down { name } => {
             let was_up = Cluster::down(&name)?;

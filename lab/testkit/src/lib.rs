@@ -9,7 +9,9 @@
 
 pub mod api_server;
 pub mod authz_client;
+mod skip;
 pub mod store_suite;
 mod wait;
 
+pub use skip::{lacks_namespaces, skip};
 pub use wait::{holds_within, wait_until, wait_until_traced};

@@ -78,6 +78,8 @@ const ROWS: &[Row] = &[
         .needs(kernels::run),
     row("page", "the page of `tartan ui` responds within a second, also with 500 workloads; writes target/screenshots")
         .of("flows", "screenshots::"),
+    row("page-outage", "the page shows a failing server within 10 s").of("flows", "shows_within_ten_seconds").timed(),
+    row("read-only", "an agent refuses a read-only state directory within 5 s").of("life", "a_read_only_state").timed(),
     row(
         "cached-virtio",
         "the fast path between two virtual machines with virtio cards, with offloads on and off",

@@ -6,9 +6,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use cargo_metadata::MetadataCommand;
 
-use crate::run;
+use crate::{machine, run};
 
 /// The directory with one subdirectory of files for each lab.
 const LABS: &str = "/run/tartan-lab";
@@ -23,8 +22,7 @@ pub(crate) fn remove(root: &Path, pid: u32) -> Result<()> {
     let namespaces = names(Path::new(NAMESPACES))?;
     let labs = labs_of(pid, &names(Path::new(LABS))?, &namespaces);
     if !labs.is_empty() {
-        let metadata = MetadataCommand::new().manifest_path(root.join("Cargo.toml")).no_deps().exec()?;
-        let program = metadata.target_directory.join("debug/tartan");
+        let program = machine::target_directory(root)?.join("debug/tartan");
         for lab in labs {
             // Use a separate process group, so that a second Ctrl-C does not interrupt the cleanup.
             run::captured(run::command(&program, root, &["lab", "down", "--name", &lab]).process_group(0))?;

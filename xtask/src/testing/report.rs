@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use super::process::{Cause, Ended};
 use super::suite::Test;
+use super::times::Times;
 use crate::run;
 
 /// The marker of a skipped test. A test that lacks a prerequisite prints this marker and the reason, then returns.
@@ -22,24 +24,33 @@ pub(crate) struct Tally {
     pub(crate) failed: u64,
     /// The number of skipped tests for each reason.
     skipped: BTreeMap<String, u64>,
+    /// The number of tests that are not part of the default run.
+    pub(super) left_to_all: u64,
+    pub(crate) times: Times,
 }
 
 impl Tally {
     pub(crate) fn add(&mut self, other: Tally) {
         self.passed += other.passed;
         self.failed += other.failed;
+        self.left_to_all += other.left_to_all;
+        self.times.0.extend(other.times.0);
         for (reason, count) in other.skipped {
             *self.skipped.entry(reason).or_default() += count;
         }
     }
 
-    /// Returns one line for each skip reason, with the number of tests.
+    /// Returns one line for each reason why tests did not run, with the number of tests.
     pub(crate) fn reasons(&self) -> String {
         let line = |(reason, count): (&String, &u64)| match count {
             1 => format!("SKIPPED 1 test: {reason}\n"),
             _ => format!("SKIPPED {count} tests: {reason}\n"),
         };
-        self.skipped.iter().map(line).collect()
+        let mut text: String = self.skipped.iter().map(line).collect();
+        if self.left_to_all > 0 {
+            text += &format!("{} more tests are left to `cargo xtask test --all`\n", self.left_to_all);
+        }
+        text
     }
 
     pub(crate) fn skip(&mut self, reason: &str) {
@@ -69,7 +80,7 @@ impl Outcome {
     fn without_avoidable_skip(self) -> Outcome {
         match self {
             Outcome::Skipped(reason) if !reason.starts_with(FORCED_BY_KERNEL) => {
-                Outcome::Failed(format!("skipped despite --all: {reason}"))
+                Outcome::Failed(format!("skipped despite --all or --strict: {reason}"))
             }
             other => other,
         }
@@ -100,9 +111,19 @@ impl Report {
     pub(crate) fn record(&self, test: &Test, ended: &Ended) {
         // A test that was interrupted because the whole run was stopped has no result.
         let Some(outcome) = outcome_of(ended) else { return };
+        self.change(|progress| progress.tally.times.0.push((ended.took, test.full_name())));
+        self.record_outcome(test, outcome, ended.took, &ended.output);
+    }
+
+    /// Counts and prints a test that is not started, because it cannot run here.
+    pub(crate) fn record_skip(&self, test: &Test, reason: &str) {
+        self.record_outcome(test, Outcome::Skipped(reason.into()), Duration::ZERO, "");
+    }
+
+    fn record_outcome(&self, test: &Test, outcome: Outcome, took: Duration, output: &str) {
         let outcome = if self.forbids_skips { outcome.without_avoidable_skip() } else { outcome };
         let name = test.full_name();
-        let took = run::format_duration(ended.took);
+        let took = run::format_duration(took);
         self.change(|progress| match &outcome {
             Outcome::Passed => {
                 progress.tally.passed += 1;
@@ -114,7 +135,7 @@ impl Report {
             }
             Outcome::Failed(reason) => {
                 progress.fail(format!("{name}: {reason}\n    again: {}", rerun_command(test)));
-                println!("FAILED  {took:>12}  {name}: {reason}\n{}", indented_end(&ended.output));
+                println!("FAILED  {took:>12}  {name}: {reason}\n{}", indented_end(output));
             }
         });
     }
@@ -138,7 +159,7 @@ impl Report {
         let Progress { tally, failures } =
             self.progress.into_inner().unwrap_or_else(|poison| poison.into_inner());
         let run = tally.passed + tally.failed + tally.skipped();
-        println!("{run} of {} tests have run: {tally}", self.expected);
+        println!("{run} of {} tests have a result: {tally}", self.expected);
         for failure in failures {
             println!("  {failure}");
         }
@@ -189,7 +210,6 @@ fn indented_end(output: &str) -> String {
 mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::ExitStatus;
-    use std::time::Duration;
 
     use super::*;
 
@@ -231,9 +251,19 @@ mod tests {
         let skipped = |reasons: &[(&str, u64)]| {
             reasons.iter().map(|(reason, count)| ((*reason).to_owned(), *count)).collect()
         };
-        let mut tally = Tally { passed: 3, failed: 0, skipped: skipped(&[("no kernel", 1)]) };
-        tally.add(Tally { passed: 40, failed: 2, skipped: skipped(&[("no Envoy", 1), ("no kernel", 2)]) });
+        let mut tally =
+            Tally { passed: 3, failed: 0, skipped: skipped(&[("no kernel", 1)]), ..Tally::default() };
+        tally.add(Tally {
+            passed: 40,
+            failed: 2,
+            skipped: skipped(&[("no Envoy", 1), ("no kernel", 2)]),
+            left_to_all: 7,
+            ..Tally::default()
+        });
         assert_eq!(tally.to_string(), "43 passed, 2 failed, 4 skipped");
-        assert_eq!(tally.reasons(), "SKIPPED 1 test: no Envoy\nSKIPPED 3 tests: no kernel\n");
+        assert_eq!(
+            tally.reasons(),
+            "SKIPPED 1 test: no Envoy\nSKIPPED 3 tests: no kernel\n7 more tests are left to `cargo xtask test --all`\n"
+        );
     }
 }

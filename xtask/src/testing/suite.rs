@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail};
 use cargo_metadata::{Artifact, Message, Metadata, MetadataCommand, PackageId};
 
 use super::choice::Choice;
+use super::needs::{Conditions, Needs, Verdict};
 use super::{Filter, Part};
 use crate::run;
 
@@ -21,6 +22,8 @@ pub(crate) struct Suite {
     alone: Vec<Vec<String>>,
     /// The tests that are mostly idle, from the packages' Cargo.toml files.
     waiting: Vec<String>,
+    /// What the tests of each package need.
+    needs: BTreeMap<String, Needs>,
     /// The test files that are selected to run.
     choice: Choice,
     /// The full names of the tests that the name filter excludes.
@@ -28,14 +31,26 @@ pub(crate) struct Suite {
 }
 
 /// The selected tests, grouped by how they are scheduled.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Split {
     /// Tests that need exclusive use of the machine. The tests of each inner list run together.
     pub(crate) alone: Vec<Vec<Test>>,
     /// Tests that are idle most of the time.
     pub(crate) waiting: Vec<Test>,
-    /// All other tests.
+    /// All other tests that run.
     pub(crate) busy: Vec<Test>,
+    /// The tests that cannot run here, each with the reason.
+    pub(crate) skipped: Vec<(Test, String)>,
+    pub(crate) left_to_all: u64,
+    /// True if a test runs that the default run lacks. It may need further packages and downloads.
+    pub(crate) exceeds_default_run: bool,
+}
+
+impl Split {
+    /// Returns the tests that run.
+    pub(crate) fn running(&self) -> impl Iterator<Item = &Test> {
+        self.alone.iter().flatten().chain(&self.waiting).chain(&self.busy)
+    }
 }
 
 /// A single test function, and the program that contains it.
@@ -69,6 +84,11 @@ impl Test {
         format!("{}::{}", self.target, self.name)
     }
 
+    /// Returns true if an entry of Cargo.toml names this test, or its module or program.
+    pub(super) fn is_below(&self, entry: &str) -> bool {
+        self.short_name().strip_prefix(entry).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+    }
+
     /// Returns a command that runs only this test, in the working directory that cargo would use.
     pub(crate) fn command(&self) -> Command {
         let mut command = run::without_cargo_variables(&self.program);
@@ -98,12 +118,16 @@ impl Suite {
         let selected: BTreeSet<&str> = programs.iter().map(|program| program.package.as_str()).collect();
         for package in metadata.packages.iter().filter(|package| selected.contains(package.name.as_str())) {
             let [alone, waiting] = ["alone", "waiting"].map(|key| entries(&package.metadata, key));
+            let needs = Needs::read(&package.metadata);
             let has_target = |entry: &String| {
                 package.targets.iter().any(|target| entry.split("::").next() == Some(&target.name))
             };
-            if let Some(entry) = alone.iter().chain(&waiting).flatten().find(|entry| !has_target(entry)) {
+            if let Some(entry) =
+                alone.iter().chain(&waiting).flatten().chain(needs.entries()).find(|entry| !has_target(entry))
+            {
                 bail!("{}: no test file matches {entry:?}; correct the entry", package.manifest_path);
             }
+            suite.needs.insert(package.name.to_string(), needs);
             suite.alone.extend(alone);
             suite.waiting.extend(waiting.into_iter().flatten());
         }
@@ -119,11 +143,7 @@ impl Suite {
     ///
     /// # Errors
     /// Fails if a Cargo.toml names a test that does not exist.
-    pub(crate) fn split(self) -> Result<Split> {
-        let matches = |entry: &str, test: &Test| {
-            let name = test.short_name();
-            name == entry || name.strip_prefix(entry).is_some_and(|rest| rest.starts_with("::"))
-        };
+    pub(crate) fn split(self, conditions: &Conditions) -> Result<Split> {
         let is_selected =
             |entry: &&String| self.tests.iter().any(|test| entry.split("::").next() == Some(&test.target));
         let unknown = self
@@ -131,26 +151,41 @@ impl Suite {
             .iter()
             .flatten()
             .chain(&self.waiting)
+            .chain(self.needs.values().flat_map(Needs::entries))
             .filter(is_selected)
-            .find(|entry| !self.tests.iter().any(|test| matches(entry, test)));
+            .find(|entry| !self.tests.iter().any(|test| test.is_below(entry)));
         if let Some(entry) = unknown {
             bail!("[package.metadata.tests]: there is no test {entry:?}; correct the entry");
         }
-        let (mut alone, mut others) = (Vec::new(), self.tests);
-        others.retain(|test| self.choice.has(test) && !self.filtered_out.contains(&test.full_name()));
+        let mut split = Split::default();
+        let mut others = Vec::new();
+        for test in self.tests {
+            if !self.choice.has(&test) || self.filtered_out.contains(&test.full_name()) {
+                continue;
+            }
+            let needs = self.needs.get(&test.package).context("a test belongs to no package")?;
+            match needs.verdict(&test, conditions) {
+                Verdict::Run => {
+                    split.exceeds_default_run |= !needs.is_quick(&test);
+                    others.push(test);
+                }
+                Verdict::Skip(reason) => split.skipped.push((test, reason)),
+                Verdict::LeaveToAll => split.left_to_all += 1,
+            }
+        }
         for entries in &self.alone {
-            let is_named = |test: &Test| entries.iter().any(|entry| matches(entry, test));
+            let is_named = |test: &Test| entries.iter().any(|entry| test.is_below(entry));
             let (named, rest): (Vec<Test>, Vec<Test>) = others.into_iter().partition(is_named);
             others = rest;
             match entries.as_slice() {
-                [_] => alone.extend(named.into_iter().map(|test| vec![test])),
+                [_] => split.alone.extend(named.into_iter().map(|test| vec![test])),
                 _ if named.is_empty() => {}
-                _ => alone.push(named),
+                _ => split.alone.push(named),
             }
         }
-        let is_waiting = |test: &Test| self.waiting.iter().any(|entry| matches(entry, test));
+        let is_waiting = |test: &Test| self.waiting.iter().any(|entry| test.is_below(entry));
         let (waiting, busy) = others.into_iter().partition(is_waiting);
-        Ok(Split { alone, waiting, busy })
+        Ok(Split { waiting, busy, ..split })
     }
 }
 
@@ -219,7 +254,7 @@ fn names_in(list: &str) -> Vec<String> {
 
 /// Returns the entries of the list `key` in `[package.metadata.tests]`. Each entry is one test name, or a list of tests that
 /// run together.
-fn entries(metadata: &serde_json::Value, key: &str) -> Vec<Vec<String>> {
+pub(super) fn entries(metadata: &serde_json::Value, key: &str) -> Vec<Vec<String>> {
     let entries = metadata.pointer(&format!("/tests/{key}")).and_then(serde_json::Value::as_array);
     let names = |entry: &serde_json::Value| {
         let names = entry.as_array().map_or(std::slice::from_ref(entry), Vec::as_slice);
@@ -229,11 +264,11 @@ fn entries(metadata: &serde_json::Value, key: &str) -> Vec<Vec<String>> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::testing::choice::TestFile;
 
-    fn test(target: &str, name: &str) -> Test {
+    pub(crate) fn test(target: &str, name: &str) -> Test {
         let [package, target, name] = ["tartan-x", target, name].map(str::to_owned);
         Test { package, target, name, program: PathBuf::new(), folder: PathBuf::new() }
     }
@@ -242,7 +277,8 @@ mod tests {
         let tests = vec![test("a", "one"), test("a", "one_more"), test("b", "m::two")];
         let owned = |entries: &[&str]| entries.iter().map(|entry| (*entry).to_owned()).collect();
         let alone = alone.iter().map(|entries| owned(entries)).collect();
-        Suite { filtered_out: BTreeSet::new(), tests, alone, waiting: owned(waiting), choice }
+        let needs = [("tartan-x".into(), Needs::default())].into();
+        Suite { needs, filtered_out: BTreeSet::new(), tests, alone, waiting: owned(waiting), choice }
     }
 
     fn names(tests: &[Test]) -> Vec<String> {
@@ -250,7 +286,7 @@ mod tests {
     }
 
     fn split(alone: &[&[&str]], choice: Choice) -> Result<(Vec<Vec<String>>, Vec<String>)> {
-        let split = suite(alone, &[], choice).split()?;
+        let split = suite(alone, &[], choice).split(&Conditions::default())?;
         Ok((split.alone.iter().map(|tests| names(tests)).collect(), names(&split.busy)))
     }
 
@@ -277,10 +313,16 @@ mod tests {
 
     #[test]
     fn waiting_tests_are_grouped_separately_unless_exclusive() {
-        let split = suite(&[&["b"]], &["a::one", "b"], Choice::All).split().unwrap();
+        let split = suite(&[&["b"]], &["a::one", "b"], Choice::All).split(&Conditions::default()).unwrap();
         assert_eq!(names(&split.waiting), ["a::one"]);
         assert_eq!(names(&split.busy), ["a::one_more"]);
-        assert!(suite(&[], &["a::on"], Choice::All).split().unwrap_err().to_string().contains("a::on"));
+        assert!(
+            suite(&[], &["a::on"], Choice::All)
+                .split(&Conditions::default())
+                .unwrap_err()
+                .to_string()
+                .contains("a::on")
+        );
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tartan_api::rpc::{Answer, FailureCode, Request};
+use tartan_testkit::lacks_namespaces;
 
 use harness::{Agent, Call, Netns, added, conf};
 
@@ -23,6 +24,9 @@ fn add(version: &str) -> String {
 
 #[test]
 fn add_in_version_0_3_1() {
+    if lacks_namespaces() {
+        return;
+    }
     insta::assert_snapshot!(add("0.3.1"), @r#"
         {
           "cniVersion": "0.3.1",
@@ -68,11 +72,17 @@ fn add_in_version_0_3_1() {
 
 #[test]
 fn add_in_version_0_4_0_is_as_in_0_3_1() {
+    if lacks_namespaces() {
+        return;
+    }
     assert_eq!(add("0.4.0"), add("0.3.1").replace("0.3.1", "0.4.0"));
 }
 
 #[test]
 fn add_in_version_1_0_0() {
+    if lacks_namespaces() {
+        return;
+    }
     insta::assert_snapshot!(add("1.0.0"), @r#"
         {
           "cniVersion": "1.0.0",
@@ -116,6 +126,9 @@ fn add_in_version_1_0_0() {
 
 #[test]
 fn add_in_version_1_1_0() {
+    if lacks_namespaces() {
+        return;
+    }
     insta::assert_snapshot!(add("1.1.0"), @r#"
         {
           "cniVersion": "1.1.0",
@@ -160,6 +173,9 @@ fn add_in_version_1_1_0() {
 
 #[test]
 fn add_after_another_plugin_appends_to_its_result() {
+    if lacks_namespaces() {
+        return;
+    }
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let mut conf = agent.conf("1.0.0");
     conf["dns"] = json!({"nameservers": ["10.96.0.10"], "search": ["cluster.local"]});
@@ -233,6 +249,9 @@ fn add_after_another_plugin_appends_to_its_result() {
 
 #[test]
 fn add_sends_pod_and_network_to_the_agent() {
+    if lacks_namespaces() {
+        return;
+    }
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let mut conf = agent.conf("1.0.0");
     conf["args"] = json!({"cni": {"labels": [{"key": "app", "value": "web"}]}});
@@ -278,6 +297,9 @@ fn a_del_whose_pod_is_not_known_names_the_container() {
 
 #[test]
 fn unready_agent_gives_try_again() {
+    if lacks_namespaces() {
+        return;
+    }
     let (agent, netns) = (Agent::failing(FailureCode::TryAgain, "no block is held yet"), Netns::new());
     let ran = Call::new("ADD", &agent.conf("1.1.0")).with("CNI_NETNS", netns.text()).run();
     assert_eq!(ran.code, 1);
@@ -292,6 +314,9 @@ fn unready_agent_gives_try_again() {
 
 #[test]
 fn agent_errors_map_to_cni_codes() {
+    if lacks_namespaces() {
+        return;
+    }
     let netns = Netns::new();
     for (code, expected) in [(FailureCode::Invalid, 7), (FailureCode::Kernel, 101), (FailureCode::Store, 11)]
     {
@@ -374,6 +399,9 @@ fn malformed_input_is_refused() {
 
 #[test]
 fn invalid_values_have_code_7() {
+    if lacks_namespaces() {
+        return;
+    }
     let changed = |key: &str, value: Value| {
         let mut conf = conf("1.0.0", "/s");
         conf[key] = value;
@@ -442,6 +470,9 @@ fn a_path_that_is_no_network_namespace_is_refused() {
 
 #[test]
 fn agent_that_closes_the_connection_gives_try_again() {
+    if lacks_namespaces() {
+        return;
+    }
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("s");
     let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();

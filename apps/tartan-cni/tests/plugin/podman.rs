@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tartan_rpc::DelQueue;
+use tartan_testkit::lacks_namespaces;
 
 use crate::harness::{Agent, Netns, PLUGIN, PluginOutput, added, run};
 
@@ -39,6 +40,9 @@ fn container(socket: &Path) -> Value {
 
 #[test]
 fn setup_deletes_stale_interface_before_adding() {
+    if lacks_namespaces() {
+        return;
+    }
     let agent = Agent::choosing(|request| match request {
         Request::Del(_) => {
             Answer::Error(Failure { code: FailureCode::NotFound, message: "no such interface".into() })
@@ -88,6 +92,9 @@ fn setup_deletes_stale_interface_before_adding() {
 /// Simulates a boot, when not even the socket's folder exists yet. The agent starts later than a CNI DEL would wait.
 #[test]
 fn setup_waits_for_the_first_agent() {
+    if lacks_namespaces() {
+        return;
+    }
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("run/tartand.sock");
     let container = container(&socket);
@@ -103,6 +110,9 @@ fn setup_waits_for_the_first_agent() {
 
 #[test]
 fn refusals_name_the_reason() {
+    if lacks_namespaces() {
+        return;
+    }
     let netns = Netns::new();
     let failing = |message: &str| {
         let message = message.to_owned();
@@ -156,6 +166,9 @@ fn create_leaves_the_addresses_to_the_agent() {
 
 #[test]
 fn rootless_is_refused_in_one_sentence() {
+    if lacks_namespaces() {
+        return;
+    }
     let network = json!({"name": "blue", "id": "5770d2", "driver": "tartan"});
     let container = container(Path::new("/nonexistent/s"));
     for (words, input) in [(["create", ""], network), (["setup", "/run/netns/x"], container)] {

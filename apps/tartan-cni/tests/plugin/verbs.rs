@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tartan_api::cni::Del;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tartan_rpc::DelQueue;
+use tartan_testkit::lacks_namespaces;
 
 use crate::harness::{Agent, Call, Netns, PLUGIN, PluginOutput, added, conf};
 
@@ -31,6 +32,9 @@ fn ok() -> Agent {
 
 #[test]
 fn check_sends_the_previous_result_to_the_agent() {
+    if lacks_namespaces() {
+        return;
+    }
     let (agent, netns) = (ok(), Netns::new());
     for version in ["0.4.0", "1.0.0", "1.1.0"] {
         let mut conf = agent.conf(version);
@@ -48,6 +52,9 @@ fn check_sends_the_previous_result_to_the_agent() {
 
 #[test]
 fn check_needs_version_0_4_0_and_a_result_that_lists_the_interface() {
+    if lacks_namespaces() {
+        return;
+    }
     let (agent, netns) = (ok(), Netns::new());
     let check = |version: &str, result: Value| {
         let mut conf = agent.conf(version);
@@ -69,6 +76,9 @@ fn check_needs_version_0_4_0_and_a_result_that_lists_the_interface() {
 
 #[test]
 fn check_reports_first_difference_in_msg_and_others_in_details() {
+    if lacks_namespaces() {
+        return;
+    }
     let netns = Netns::new();
     let agent = Agent::failing(
         FailureCode::Differs,
@@ -141,6 +151,9 @@ fn gc_with_missing_or_invalid_list_removes_nothing() {
 /// An upgrade replaces the plugin first, so a new plugin must work with an older agent.
 #[test]
 fn add_is_retried_without_uid_for_an_older_agent() {
+    if lacks_namespaces() {
+        return;
+    }
     let unknown = |field: &str| {
         let message = format!(
             "the request cannot be read: unknown field `{field}`, expected one of `key`, `pod`; are both programs of the same release?"
@@ -168,6 +181,9 @@ fn add_is_retried_without_uid_for_an_older_agent() {
 
 #[test]
 fn requested_addresses_reach_the_agent() {
+    if lacks_namespaces() {
+        return;
+    }
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let add = |args: Value, runtime: Value| {
         let mut conf = agent.conf("1.0.0");
@@ -196,6 +212,9 @@ fn requested_addresses_reach_the_agent() {
 
 #[test]
 fn unsupported_settings_are_refused_with_key_and_value() {
+    if lacks_namespaces() {
+        return;
+    }
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let add = |key: &str, value: Value| {
         let mut conf = agent.conf("1.0.0");
@@ -215,6 +234,9 @@ fn unsupported_settings_are_refused_with_key_and_value() {
 
 #[test]
 fn add_refuses_an_interface_that_an_earlier_plugin_created() {
+    if lacks_namespaces() {
+        return;
+    }
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let mut conf = agent.conf("1.0.0");
     conf["prevResult"] = result(&netns);
@@ -252,6 +274,9 @@ fn status_succeeds_while_the_agent_is_down_or_silent() {
 
 #[test]
 fn an_agent_that_restarts_is_waited_for() {
+    if lacks_namespaces() {
+        return;
+    }
     let folder = tempfile::tempdir().unwrap();
     // The socket's folder does not exist yet either.
     let socket = folder.path().join("run/tartand.sock");
@@ -341,6 +366,9 @@ fn del_during_an_upgrade_is_queued() {
 /// podman and nerdctl restart a container under the same ID, so an old queued DEL would delete the new interface.
 #[test]
 fn add_removes_queued_del_of_the_same_interface() {
+    if lacks_namespaces() {
+        return;
+    }
     let (agent, netns) = (Agent::answering(added()), Netns::new());
     let queue = DelQueue::beside(&agent.socket());
     for container in ["c0ffee", "decaf"] {
@@ -386,6 +414,9 @@ fn a_del_without_an_answer_stays_for_the_next_agent() {
 
 #[test]
 fn an_agent_that_is_stopping_is_asked_again() {
+    if lacks_namespaces() {
+        return;
+    }
     let stopping = Agent::failing(FailureCode::Stopping, "stopping");
     let netns = Netns::new();
     let call = Call::new("ADD", &stopping.conf("1.0.0")).with("CNI_NETNS", netns.text());

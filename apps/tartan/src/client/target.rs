@@ -86,6 +86,19 @@ impl Shared {
         self.socket.is_some() || self.lab.is_some() || !self.ssh.is_empty() || named_socket().is_some()
     }
 
+    /// Moves this process to the user's own labs if the flags select a lab's agent. Call this before any thread starts.
+    ///
+    /// # Errors
+    /// Fails if the labs' namespaces cannot be entered.
+    pub(crate) fn enter_lab(&self) -> Result<()> {
+        if self.lab.is_some()
+            || self.ssh.is_empty() && self.socket().is_ok_and(|path| path.starts_with(tartan_rpc::LABS))
+        {
+            tartan_netlab::rootless::enter()?;
+        }
+        Ok(())
+    }
+
     /// Returns the path of a file in the selected lab node's directory, or `None` if no lab node is selected.
     ///
     /// # Errors

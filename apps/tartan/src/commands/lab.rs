@@ -120,6 +120,9 @@ Examples:
         #[arg(long)]
         pod: PodName,
     },
+    /// Keep the namespaces of a lab without root
+    #[command(hide = true)]
+    Hold,
     /// Answer connectivity probes in a pod
     #[command(hide = true)]
     Respond {

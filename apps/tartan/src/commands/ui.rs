@@ -4,7 +4,8 @@ mod data;
 mod explanation;
 mod site;
 
-use std::process::{Command, Stdio};
+use std::io::{self, Write};
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,12 +27,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Serves the page until the process is interrupted.
 pub(crate) fn run(shared: &Shared, args: &UiArgs) -> Result<()> {
-    let fleet = Fleet::new(shared, NODE_TIMEOUT)?;
-    fleet.check()?;
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
     // Browsers refuse to run as root.
     let may_open = !args.no_open && has_display && !nix::unistd::geteuid().is_root();
-    let (token, ticket) = (secret()?, may_open.then(secret).transpose()?);
+    let opener = if may_open { start_opener().ok() } else { None };
+    shared.enter_lab()?;
+    let fleet = Fleet::new(shared, NODE_TIMEOUT)?;
+    fleet.check()?;
+    let token = secret()?;
+    let ticket = if opener.is_some() { Some(secret()?) } else { None };
     let site = Arc::new(Site::new(token.clone(), ticket.clone(), Data::new(fleet)));
     let limits = Limits { time: REQUEST_TIMEOUT, connections: 64, ..Limits::default() };
     let serving =
@@ -44,7 +48,11 @@ pub(crate) fn run(shared: &Shared, args: &UiArgs) -> Result<()> {
     let origin = format!("http://{}", serving.address().unwrap_or(args.listen));
     print(&format!("{origin}/?token={token}\n"))?;
     say(format_args!("serving the page; press Ctrl-C to stop"));
-    if !args.no_open && !ticket.is_some_and(|ticket| open_browser(&format!("{origin}/open/{ticket}"))) {
+    let is_open = match (opener, ticket) {
+        (Some(opener), Some(ticket)) => open_browser(opener, &format!("{origin}/open/{ticket}")),
+        _ => false,
+    };
+    if !args.no_open && !is_open {
         say(format_args!("open the URL in a browser on this machine, or forward its port with ssh -L"));
     }
     loop {
@@ -58,9 +66,15 @@ fn secret() -> Result<String> {
     Ok(format!("{:032x}", u128::from_ne_bytes(random)))
 }
 
-/// Opens `url` with `xdg-open`. Returns false if that fails.
-fn open_browser(url: &str) -> bool {
-    let mut command = Command::new("xdg-open");
-    command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.status().is_ok_and(|status| status.success())
+/// Starts a process that reads a URL and opens it. It stays outside a lab's user namespace, where the browser would be root.
+fn start_opener() -> io::Result<Child> {
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", r#"read -r url && exec xdg-open "$url" </dev/null"#]);
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+}
+
+/// Returns false if the URL cannot be opened.
+fn open_browser(mut opener: Child, url: &str) -> bool {
+    let Some(mut input) = opener.stdin.take() else { return false };
+    writeln!(input, "{url}").is_ok() && opener.wait().is_ok_and(|status| status.success())
 }

@@ -495,8 +495,10 @@ fn global_flags_work_before_or_after_the_command() {
 fn the_version_needs_no_agent() {
     let version: Value = serde_json::from_str(&tartan(&["version", "-ojson"]).stdout).unwrap();
     let commit = version["commit"].as_str().unwrap();
-    let head = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output().unwrap();
-    if head.status.success() {
+    let head = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output();
+    if let Ok(head) = head
+        && head.status.success()
+    {
         let hash = commit.trim_end_matches("-dirty");
         assert!(hash.len() >= 8 && head.stdout.starts_with(hash.as_bytes()), "{commit}");
     }

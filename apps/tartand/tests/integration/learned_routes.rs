@@ -215,6 +215,9 @@ fn scenario() {
 
 #[test]
 fn learned_routes_reach_the_kernel_and_leave_it() {
+    if tartan_testkit::lacks_namespaces() {
+        return;
+    }
     let node = Scratch::new();
     netns::run_in(node.1.as_fd(), scenario).unwrap();
 }

@@ -3,10 +3,12 @@
 use std::os::unix::fs::chown;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use nix::unistd::User;
 
 use super::{Daemon, Neighbor, Setup};
+use crate::error::Usage;
+use crate::rootless;
 
 pub(super) const PROGRAM: &str = "/usr/lib/frr/bgpd";
 const BFDD: &str = "/usr/lib/frr/bfdd";
@@ -15,6 +17,9 @@ const ZEBRA: &str = "/usr/lib/frr/zebra";
 const BFD: &str = "bfd\n profile nodes\n  transmit-interval 200\n  receive-interval 200\n";
 
 pub(super) fn daemons(setup: &Setup<'_>) -> Result<Vec<Daemon>> {
+    if rootless::is_inside() {
+        bail!(Usage("FRR runs as the user frr, which a lab without root lacks: use --software bird, or start the lab as root".into()));
+    }
     // FRR's daemons drop root privileges before they create their files, so the user `frr` must own the directory.
     let user = User::from_name("frr")?.context("user frr does not exist; FRR needs it to run")?;
     chown(setup.folder, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;

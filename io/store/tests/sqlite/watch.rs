@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use crate::place::{Place, names};
 use nix::sched::{CloneFlags, unshare};
-use nix::unistd::geteuid;
 use tartan_store::{Change, Expect, LOG_KEEP, Revision, Store, StoreError};
 use tartan_testkit::store_suite::watch::{keys, quiet_watch};
 use tartan_testkit::store_suite::{WAIT_TIMEOUT, put, woken};
@@ -77,8 +76,7 @@ fn write_through_symlink_wakes_watcher() {
 
 #[test]
 fn a_writer_in_another_network_namespace_wakes_us() {
-    if !geteuid().is_root() {
-        eprintln!("SKIPPED: only root makes network namespaces");
+    if tartan_testkit::lacks_namespaces() {
         return;
     }
     let place = Place::new();

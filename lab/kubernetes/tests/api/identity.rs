@@ -51,20 +51,27 @@ fn agents_take_a_renewed_token_on_kubernetes_1_20() {
 #[test]
 #[ignore = "cargo xtask soak"]
 fn agents_get_their_own_priority_level_on_kubernetes_1_20() {
-    on_1_20("share", &[], |agents| {
-        let control = agents.control();
-        let objects = FLOW_CONTROL.replace("k8s.io/v1\n", "k8s.io/v1beta1\n");
-        feed(&mut control.kubectl(&["apply", "--filename=-"]), &objects).unwrap();
-        // The server returns the priority level's UID in a header of every response, even if it rejects the request.
-        let is_in_share = |user: &str| {
-            let words = ["get", "prioritylevelconfiguration", "tartan", "--output=jsonpath={.metadata.uid}"];
-            let share = run(&mut control.kubectl(&words)).unwrap();
-            let ask = control.kubectl(&["get", "--raw", "/api/v1/nodes", "--v=8", "--as", user]).output();
-            String::from_utf8_lossy(&ask.unwrap().stderr).contains(&share)
-        };
-        wait_until("the agents' requests use the priority level", SYNC_TIMEOUT, || {
-            is_in_share("system:serviceaccount:tartan-system:tartan")
-        });
-        assert!(!is_in_share("system:serviceaccount:default:default"));
+    let objects = FLOW_CONTROL.replace("k8s.io/v1\n", "k8s.io/v1beta1\n");
+    on_1_20("share", &[], |agents| check_priority_level(agents, &objects));
+}
+
+#[test]
+fn agents_get_their_own_priority_level() {
+    on_newest("share", &[], &[], |agents| check_priority_level(agents, FLOW_CONTROL));
+}
+
+fn check_priority_level(agents: &Agents, objects: &str) {
+    let control = agents.control();
+    feed(&mut control.kubectl(&["apply", "--filename=-"]), objects).unwrap();
+    // The server returns the priority level's UID in a header of every response, even if it rejects the request.
+    let is_in_share = |user: &str| {
+        let words = ["get", "prioritylevelconfiguration", "tartan", "--output=jsonpath={.metadata.uid}"];
+        let share = run(&mut control.kubectl(&words)).unwrap();
+        let ask = control.kubectl(&["get", "--raw", "/api/v1/nodes", "--v=8", "--as", user]).output();
+        String::from_utf8_lossy(&ask.unwrap().stderr).contains(&share)
+    };
+    wait_until("the agents' requests use the priority level", SYNC_TIMEOUT, || {
+        is_in_share("system:serviceaccount:tartan-system:tartan")
     });
+    assert!(!is_in_share("system:serviceaccount:default:default"));
 }

@@ -29,7 +29,7 @@ pub(crate) fn on_1_20(name: &str, ranges: &[&[&str]], test: impl Fn(&Agents)) {
 /// Runs a test on an API server with agents.
 pub(crate) fn run(name: &str, setup: Setup<'_>, test: impl Fn(&Agents)) {
     let cache = Cache::of_user().unwrap();
-    if let Some(why) = cache.lacks() {
+    if let Some(why) = cache.lacks_api_server(setup.version) {
         println!("SKIPPED: {why}");
         return;
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tartan_api::explain::Verdict;
+use tartan_scenarios::figures::promised;
 use tartan_scenarios::policies::apply;
 use tartan_scenarios::run;
 
@@ -235,7 +236,7 @@ fn a_database_that_refuses_or_ignores_connections_shows_within_ten_seconds() {
             "texts('.box.failing').includes('{shown}') && texts('.edge.failing').filter((it) => it.includes('{port}')).length === {clients} \
              && texts('#details .item').filter((it) => it.includes('{port}') && it.includes('failed')).length === {clients}"
         ));
-        assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
+        promised(&format!("the page shows `{shown}`"), start.elapsed(), Duration::from_secs(10));
     }
     screenshot(&mut browser, "outage");
     assert_eq!(browser.errors, [""; 0]);

@@ -5,6 +5,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use nix::mount::{MsFlags, mount, umount};
+use tartan_kernel::features::{KernelFeature, Support};
 use tartan_scenarios::{Lab, programs, wait_until};
 
 /// Maximum time for an agent to become healthy.
@@ -14,7 +15,12 @@ const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
 fn lab() -> Option<Lab> {
     let lab = Lab::up("t-guards", &["--nodes", "1", "--pods", "1"]);
     if guards(&lab) != "programs" {
-        println!("SKIPPED: BPF guards are unavailable in this kernel or container");
+        assert_ne!(
+            KernelFeature::BpfGuards.test().unwrap(),
+            Support::Present,
+            "the agent does not use BPF guards"
+        );
+        println!("SKIPPED: this kernel has no BPF guards");
         return None;
     }
     lab.lab(&["fault", "add", "kill", "n1"]).ok();

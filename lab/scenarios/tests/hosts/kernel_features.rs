@@ -77,3 +77,13 @@ fn check_kernel_fails_only_for_features_that_the_preset_needs() {
     assert_eq!(check(folder.path(), "flannel"), (1, vec!["nftables-bridge".into()]));
     assert!(check(folder.path(), "calico").1.iter().all(|feature| feature == "nftables-arp"));
 }
+
+#[test]
+fn check_kernel_finds_what_services_and_dns_names_need() {
+    let rows =
+        run_command(Command::new(programs().join("tartan")).args(["check", "kernel", "-o", "json"])).json();
+    for feature in ["services", "dns-queue"] {
+        let row = rows.as_array().unwrap().iter().find(|row| row["feature"] == feature).unwrap();
+        assert!(row["present"] == true && row["required"] == false, "{row}");
+    }
+}

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
+use tartan_scenarios::figures::promised;
 use tartan_scenarios::{Container, Lab, Probe, Run, Small};
 
 use crate::harness::{kernel, reasons, refused, value, wait_healthy};
@@ -149,7 +150,7 @@ fn a_read_only_state_directory_is_refused_and_traffic_continues() {
     let run = refused(&lab, "n1");
     assert_eq!(run.code, 2, "{run:?}");
     assert!(run.stderr.contains("state/tartand.lock: Read-only file system"), "{run:?}");
-    assert!(begin.elapsed() < Duration::from_secs(5));
+    promised("an agent refuses a read-only state directory", begin.elapsed(), Duration::from_secs(5));
     assert_eq!(kernel(&lab, "n1"), before);
     lab.assert_full(2, &[]);
     disks[0].read_only(false);

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on stops")]
 
 mod hosts;
+mod rootless;
 mod sandbox;
 
 use tartan_docs::{Transcript, pages};
@@ -16,24 +17,25 @@ const KUBERNETES: [&str; 3] =
     ["docs/guides/kubernetes.md", "docs/guides/kubernetes-lab.md", "docs/guides/load-balancers.md"];
 
 macro_rules! pages {
-    ($($name:ident: $path:literal => $run:expr,)*) => {
-        const PAGES: &[&str] = &[$($path),*];
-        $(
-            #[test]
-            fn $name() {
-                $run(&Transcript::read($path));
-            }
-        )*
+    ($module:ident; $($name:ident: $path:literal => $run:ident,)*) => {
+        mod $module {
+            pub(super) const PAGES: &[&str] = &[$($path),*];
+            $(
+                #[test]
+                fn $name() {
+                    super::$run(&super::Transcript::read($path));
+                }
+            )*
+        }
     };
 }
 
 pages! {
+    labs;
     readme: "README.md" => in_lab,
-    getting_started: "docs/getting-started.md" => with_podman,
     bgp: "docs/guides/bgp.md" => in_lab,
     default_deny: "docs/guides/default-deny.md" => in_lab,
     dns_names: "docs/guides/dns-names.md" => in_lab,
-    docker: "docs/guides/docker.md" => with_docker,
     egress: "docs/guides/egress.md" => in_lab,
     fast_path: "docs/guides/fast-path.md" => in_lab,
     flow_log: "docs/guides/flow-log.md" => in_lab,
@@ -42,26 +44,33 @@ pages! {
     lab: "docs/guides/lab.md" => in_lab,
     mesh: "docs/guides/mesh.md" => in_lab,
     moving_from_calico: "docs/guides/moving-from-calico.md" => in_lab,
-    moving_from_docker_overlay: "docs/guides/moving-from-docker-overlay.md" => with_docker,
     moving_from_flannel: "docs/guides/moving-from-flannel.md" => in_lab,
-    moving_from_weave: "docs/guides/moving-from-weave.md" => with_docker,
     network_policy: "docs/guides/network-policy.md" => in_lab,
     paths: "docs/guides/paths.md" => in_lab,
-    podman: "docs/guides/podman.md" => with_podman,
     pools_and_networks: "docs/guides/pools-and-networks.md" => in_lab,
     racks: "docs/guides/racks.md" => in_lab,
     services: "docs/guides/services.md" => in_lab,
     service_mesh: "docs/guides/service-mesh.md" => in_lab,
-    three_docker_hosts: "docs/guides/three-docker-hosts.md" => with_docker,
     health: "docs/operations/health.md" => in_lab,
     troubleshooting: "docs/operations/troubleshooting.md" => in_lab,
+}
+
+pages! {
+    runtimes;
+    getting_started: "docs/getting-started.md" => with_podman,
+    docker: "docs/guides/docker.md" => with_docker,
+    moving_from_docker_overlay: "docs/guides/moving-from-docker-overlay.md" => with_docker,
+    moving_from_weave: "docs/guides/moving-from-weave.md" => with_docker,
+    podman: "docs/guides/podman.md" => with_podman,
+    three_docker_hosts: "docs/guides/three-docker-hosts.md" => with_docker,
 }
 
 #[test]
 fn every_guide_shows_output_and_a_test_runs_it() {
     for (path, _) in pages() {
         let page = Transcript::read(&path);
-        let is_run = PAGES.iter().chain(&KUBERNETES).any(|listed| *listed == path);
+        let is_run =
+            labs::PAGES.iter().chain(runtimes::PAGES).chain(&KUBERNETES).any(|listed| *listed == path);
         assert!(is_run || page.is_empty(), "no test runs the commands of {path}");
         assert!(page.shows_output() || !path.starts_with("docs/guides/"), "{path} shows no output");
     }

@@ -42,6 +42,11 @@ fn run_on_each_release(test: &str) {
 }
 
 #[test]
+fn pods_reach_each_other_through_wireguard_on_both_releases() {
+    run_on_each_release("wireguard::as_only_path");
+}
+
+#[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn wireguard_replaces_blocked_esp_on_both_releases() {
     run_on_each_release("wireguard::without_esp");
@@ -283,4 +288,33 @@ fn with_esp() {
     assert_eq!(lab.on_node("n1", &["ip", "xfrm", "state", "list", "nokeys"]), "");
     step("a removed node's IPsec keys are gone");
     lab.down();
+}
+
+#[test]
+#[ignore = "runs in a virtual machine, by a test above"]
+fn as_only_path() {
+    let options = "--preset flannel --nodes 2 --pods 1 --family dual --set authentication=nodeKeys --set encryption=required \
+                   --set paths=[wireguard] --set fastPath=off";
+    let lab = lab(&options.split(' ').collect::<Vec<_>>());
+    wait_for_wireguard(&lab);
+    wait_for_right_peer(&lab);
+    let received = || -> usize {
+        let counters = wg(&lab, "n2", &["show", "tartan-wg", "transfer"]);
+        counters.split_whitespace().nth(1).unwrap().parse().unwrap()
+    };
+    let message = SECRET.repeat(1000 / SECRET.len());
+    let count = 20;
+    let wire = Wire::listen(&lab, 2);
+    for (from, to) in lab.addresses("default/p1").into_iter().zip(lab.addresses("default/p2")) {
+        let client = listen(&lab, "p1", from);
+        let server = listen(&lab, "p2", to);
+        server.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let before = received();
+        for _ in 0..count {
+            client.send_to(message.as_ref(), (to, PORT)).unwrap();
+            assert_eq!(server.recv(&mut [0; 1000]).unwrap(), message.len());
+        }
+        assert!(received() >= before + count * message.len(), "the packets to {to} took another path");
+    }
+    assert_unreadable(wire);
 }

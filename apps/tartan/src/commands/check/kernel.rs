@@ -5,6 +5,7 @@ use serde::Serialize;
 use tartan_dataplane::nftables::TableFamily;
 use tartan_kernel::features::{KernelFeature, Support};
 use tartan_objects::network::Preset;
+use tartan_privileges::NEEDS_ROOT;
 
 use crate::output::table::{self, Rows};
 
@@ -17,7 +18,7 @@ const OVERLAYS: Presets = &[Preset::Flannel, Preset::Canal, Preset::Weave];
 const OPTIONAL: Presets = &[];
 
 /// Each feature with its name, its purpose, and its kernel options without `CONFIG_`. `docs/limits.md` lists them, too.
-const FEATURES: [(KernelFeature, &str, &str, &str, Presets); 14] = [
+const FEATURES: [(KernelFeature, &str, &str, &str, Presets); 16] = [
     (
         KernelFeature::Tables(TableFamily::Inet),
         "nftables",
@@ -86,6 +87,14 @@ const FEATURES: [(KernelFeature, &str, &str, &str, Presets); 14] = [
         "NETFILTER_NETLINK_LOG NFT_LOG",
         OPTIONAL,
     ),
+    (KernelFeature::Services, "services", "Services", "NFT_REJECT NFT_NUMGEN", OPTIONAL),
+    (
+        KernelFeature::DnsQueue,
+        "dns-queue",
+        "rules by DNS name",
+        "NETFILTER_NETLINK_QUEUE NFT_QUEUE NETFILTER_NETLINK_LOG NFT_LOG NFT_LIMIT",
+        OPTIONAL,
+    ),
 ];
 
 /// The result for one feature.
@@ -138,7 +147,7 @@ pub(crate) fn test(preset: Option<Preset>) -> Result<Vec<FeatureRow>> {
     let (mut rows, mut has_bpf_guards) = (Vec::new(), false);
     for (feature, name, purpose, options, presets) in FEATURES {
         let (present, error) =
-            match feature.test().context("cannot test the kernel; run the command as root")? {
+            match feature.test().with_context(|| format!("cannot test the kernel; {NEEDS_ROOT}"))? {
                 Support::Present => (Some(true), None),
                 Support::Missing(error) => (Some(false), Some(error)),
                 Support::Unknown(error) => (None, Some(error)),

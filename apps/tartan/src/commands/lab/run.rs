@@ -17,7 +17,8 @@ use tartan_netlab::programs::Programs;
 use tartan_netlab::racks::{RackDesign, Racks};
 use tartan_netlab::router::NewRouter;
 use tartan_netlab::store::{self, LabStore};
-use tartan_netlab::{demo, fault, label, node, respond, router, status, up};
+use tartan_netlab::{demo, fault, label, node, respond, rootless, router, state, status, up};
+use tartan_privileges::is_privileged;
 
 use super::fault::FaultVerb;
 use super::show::Show;
@@ -45,11 +46,15 @@ pub(crate) fn run(Lab { name, verb }: Lab, of_agent: Option<&str>, output: Outpu
 }
 
 fn dispatch(lab: LabName, verb: Verb, show: Show) -> Result<ExitCode> {
+    enter_labs(&lab, &verb)?;
     match verb {
         Verb::Up(flags) => bring_up(&lab, flags, show)?,
         Verb::Down { all } => take_down(lab, all, show)?,
         Verb::List => show.list(&status::list()?)?,
-        Verb::Status => show.status(&status::status(&lab)?)?,
+        Verb::Status => {
+            show.status(&status::status(&lab)?)?;
+            note_missing_root();
+        }
         Verb::Node(NodeVerb::Exec { node, command }) => {
             return Ok(report_not_started(exec::on_node(&lab, &node, &command)?));
         }
@@ -76,8 +81,38 @@ fn dispatch(lab: LabName, verb: Verb, show: Show) -> Result<ExitCode> {
         Verb::Store(verb) => change_store(&lab, verb, show)?,
         Verb::Demo { pod } => demo::run(&lab, &pod)?,
         Verb::Respond { pod } => respond::run(pod)?,
+        Verb::Hold => loop {
+            std::thread::park();
+        },
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Moves this process to the user's own labs, unless the user is root.
+fn enter_labs(lab: &LabName, verb: &Verb) -> Result<()> {
+    match verb {
+        Verb::Up(_) | Verb::Demo { .. } | Verb::Respond { .. } | Verb::Hold => {}
+        Verb::Down { .. } | Verb::List => rootless::enter()?,
+        _ => {
+            rootless::enter()?;
+            if !is_privileged() {
+                // Report a missing lab, rather than missing privileges.
+                state::load(lab)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn note_missing_root() {
+    if rootless::is_inside() {
+        say(format_args!(
+            "note: this lab runs without root, so it has no BPF: no fast path, and nftables for anti-spoofing"
+        ));
+        say(format_args!(
+            "note: its files in /run/tartan-lab are visible in `tartan lab node exec NODE -- sh`"
+        ));
+    }
 }
 
 fn bring_up(lab: &LabName, flags: Up, show: Show) -> Result<()> {
@@ -110,14 +145,18 @@ fn bring_up(lab: &LabName, flags: Up, show: Show) -> Result<()> {
         keep: flags.keep,
         demo: flags.demo,
     };
-    require_root()?;
-    up::up(&options, &Programs::find()?)?;
+    let programs = Programs::find()?;
+    rootless::enter_or_create()?;
+    up::up(&options, &programs)?;
     show.built(&status::status(lab)?, options.demo)
 }
 
 fn take_down(lab: LabName, all: bool, show: Show) -> Result<()> {
-    require_root()?;
     let names = if all { labs()?.into_iter().collect() } else { vec![lab] };
+    if !is_privileged() && !labs()?.iter().any(|lab| names.contains(lab)) {
+        return show.down(&Vec::from_iter(names.into_iter().map(|name| (name, false))));
+    }
+    require_root()?;
     // Continue after an error, so that one failure does not leave the other labs running.
     let results: Vec<(LabName, Result<bool>)> = names
         .into_iter()
@@ -135,6 +174,14 @@ fn take_down(lab: LabName, all: bool, show: Show) -> Result<()> {
         }
     }
     show.down(&gone)?;
+    if std::env::var_os("SUDO_UID").is_some()
+        && !rootless::is_inside()
+        && !gone.iter().any(|(_, was_there)| *was_there)
+    {
+        say(format_args!(
+            "hint: to remove a lab that you started without sudo, run this command without sudo"
+        ));
+    }
     if errors.is_empty() { Ok(()) } else { bail!(errors.join("\n")) }
 }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use tartan_kernel::netns::{self, NetnsId};
 
@@ -78,8 +79,11 @@ fn unmount_below(path: &Path) -> Result<()> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").context("cannot read the mount table")?;
     let places = mounts.lines().filter_map(|line| line.split(' ').nth(4).map(Path::new));
     for place in places.filter(|place| place.starts_with(path)) {
-        umount2(place, MntFlags::MNT_DETACH)
-            .with_context(|| format!("cannot unmount {}", place.display()))?;
+        match umount2(place, MntFlags::MNT_DETACH) {
+            // The table also lists the mounts of root's labs, which a user's private /run covers.
+            Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
+            Err(errno) => return Err(errno).with_context(|| format!("cannot unmount {}", place.display())),
+        }
     }
     Ok(())
 }

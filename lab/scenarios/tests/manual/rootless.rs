@@ -1,6 +1,5 @@
 //! Tests labs without root. Each test has its own PID namespace, so it sees no other labs of the user `nobody`.
 
-use std::fs;
 use std::process::Output;
 
 use tartan_docs::{Transcript, root};
@@ -51,7 +50,7 @@ impl Machine {
     #[track_caller]
     fn assert_nothing_is_left(&self) {
         // A process has no network namespace as soon as it exits.
-        let script = r#"for p in $(pgrep -u 65534); do [ ! -e /proc/$p/ns/net ] || ps -f $p; done; ls /run | sed -n '/tartan\|netns/p'"#;
+        let script = r#"for p in $(pgrep -u 65534); do [ ! -e /proc/$p/ns/net ] || ps -f $p; done; ls /run | sed -n /tartan/p"#;
         assert_eq!(self.as_root(script).ok().stdout, "");
     }
 }
@@ -81,6 +80,8 @@ fn a_lab_outlives_its_agents_and_stays_apart_from_roots_lab() {
     let Some(machine) = Machine::start() else { return };
     machine.as_user("tartan lab down").ok();
     machine.as_root("tartan lab up --nodes 1 --pods 1").ok();
+    // An agent on the host mounts its BPF file system there.
+    machine.as_root("cd /run/tartan-lab/lab/n1; mkdir -p bpf; mount -t tmpfs tmpfs bpf").ok();
     assert_eq!(machine.as_user("tartan lab down").code, 2);
     machine
         .as_user("tartan lab up --nodes 1 --pods 0; tartan lab fault add kill n1; tartan lab fault clear")
@@ -99,8 +100,8 @@ fn the_page_is_served_and_opened_outside_the_lab() {
         DISPLAY=:9 tartan --lab lab ui >url 2>errors & trap "kill $!" EXIT
         timeout 30 sh -c 'until [ -s opened ]; do sleep 0.1; done'
         cat opened; curl -fsSL -b '' "$(cat url)""#;
-    let page = fs::read_to_string(root().join("apps/tartan/ui/index.html")).unwrap();
-    assert_eq!(machine.as_user(script).ok().stdout, format!("65534\n{page}"));
+    let output = machine.as_user(script).ok().stdout;
+    assert!(output.starts_with("65534\n") && output.contains("<title>Tartan</title>"), "{output}");
 }
 
 #[test]

@@ -80,6 +80,11 @@ impl Cluster {
             has_own_service: *has_own_service,
             lab,
         };
+        // If a reset takes 10 ms, as in the sleeve under load, a client sends a tail loss probe (RFC 8985). The reset has deleted
+        // the conntrack entry on the server's node by then, so the probe would get an entry and a flow record in only one lab.
+        for client in [&cluster.client.host, &cluster.outside] {
+            client.run("echo 0 >/proc/sys/net/ipv4/tcp_early_retrans");
+        }
         cluster.deny(false);
         (0..BACKENDS).filter(|_| *has_own_service).for_each(|backend| cluster.label(backend));
         cluster.select(0);

@@ -148,7 +148,12 @@ fn records(flows: &[Value], port: u16) -> Vec<(Value, [Option<u64>; 2])> {
         (text, ["bytes_sent", "bytes_received"].map(|field| flow[field].as_u64()))
     };
     let has_port = |flow: &&Value| flow["destination"]["port"] == port || flow["source"]["port"] == port;
-    let mut all: Vec<_> = flows.iter().filter(has_port).map(describe).collect();
+    // Both nodes can deny packets of one connection. If one of them swaps the ends, their records are not merged.
+    let is_denial = |flow: &Value, server: &str| flow["verdict"] == "denied" && flow[server]["port"] == port;
+    let has_denial = flows.iter().any(|flow| is_denial(flow, "destination"));
+    let is_swapped_copy = |flow: &Value| has_denial && is_denial(flow, "source") && flow["bytes_sent"] == 0;
+    let mut all: Vec<_> =
+        flows.iter().filter(has_port).filter(|flow| !is_swapped_copy(flow)).map(describe).collect();
     all.dedup_by(|one, other| one == other && one.0[2] == "denied");
     // Sort by description, because a datagram and its reply can create entries on two nodes with the same timestamp.
     all.sort_by_key(|(text, _)| text.to_string());

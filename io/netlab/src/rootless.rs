@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns};
-use nix::unistd::{fchdir, geteuid};
+use nix::unistd::{Gid, fchdir, geteuid, setgid};
 use tartan_privileges::{
     NEEDS_ROOT, enter_user_namespace, is_privileged, try_namespaces, user_namespace_remedy,
 };
@@ -28,7 +28,7 @@ use crate::{shared, wire};
 /// which `tartan lab exec` makes.
 const MARK: &str = "run/tartan-rootless";
 /// The entries of the host's `/run` that a lab must not see.
-const PRIVATE: [&str; 4] = ["netns", "tartan", "tartan-lab", "tartan-rootless"];
+const PRIVATE: [&str; 5] = ["netns", "tartan", "tartan-lab", "tartan-rootless", "xtables.lock"];
 
 /// The namespaces of this user's labs.
 struct Namespaces {
@@ -46,7 +46,7 @@ pub fn is_inside() -> bool {
 /// # Errors
 /// Fails if the namespaces cannot be entered.
 pub fn enter() -> Result<()> {
-    if !is_privileged()
+    if (is_inside() || !is_privileged())
         && let Some(namespaces) = Namespaces::find()?
     {
         namespaces.enter()?;
@@ -60,6 +60,7 @@ pub fn enter() -> Result<()> {
 /// Returns [`Usage`] with the remedy if the system allows no lab.
 pub fn enter_or_create() -> Result<()> {
     if is_privileged() {
+        enter()?;
         if let Err(denied) = try_namespaces() {
             bail!(Usage(format!("{denied}; {NEEDS_ROOT}")));
         }
@@ -114,8 +115,13 @@ impl Namespaces {
         // Entering a mount namespace resets the working directory (`mntns_install`, fs/namespace.c).
         let path = std::env::current_dir();
         let directory = File::open(".");
-        setns(self.user, CloneFlags::CLONE_NEWUSER)
-            .context("cannot enter the user namespace of your labs")?;
+        // A command under `tartan lab exec` needs only the mount namespace. Other commands would not see what it mounts in its copy.
+        if !is_inside() {
+            setns(self.user, CloneFlags::CLONE_NEWUSER)
+                .context("cannot enter the user namespace of your labs")?;
+            // Only the group that created the namespace is mapped, and the user may have changed groups since.
+            setgid(Gid::from_raw(0)).context("cannot take the group of your labs")?;
+        }
         setns(self.mount, CloneFlags::CLONE_NEWNS)
             .context("cannot enter the mount namespace of your labs")?;
         if path.and_then(std::env::set_current_dir).is_err()
@@ -132,7 +138,7 @@ fn file_id(path: &Path) -> Option<(u64, u64)> {
     Some((file.dev(), file.ino()))
 }
 
-/// Mounts a writable `/run` that still has the host's directories. Users keep files there, and `/etc/resolv.conf` often links to it.
+/// Mounts a writable `/run` that still has the host's entries. Users keep files there, and `/etc/resolv.conf` often links to it.
 fn mount_private_run() -> Result<()> {
     let host = File::open("/run")?;
     mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=755"))?;
@@ -144,18 +150,16 @@ fn mount_private_run() -> Result<()> {
         let place = Path::new("/run").join(entry.file_name());
         if let Ok(target) = fs::read_link(entry.path()) {
             symlink(target, place)?;
-        } else if entry.path().is_dir() {
-            fs::create_dir(&place)?;
-            // The directory may have just been removed, and the lab itself does not need it.
-            mount(
-                Some(&entry.path()),
-                &place,
-                None::<&str>,
-                MsFlags::MS_BIND | MsFlags::MS_REC,
-                None::<&str>,
-            )
-            .ok();
+            continue;
         }
+        if entry.path().is_dir() {
+            fs::create_dir(&place)?;
+        } else {
+            File::create(&place)?;
+        }
+        // The entry may have just been removed, and the lab itself does not need it.
+        let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
+        mount(Some(&entry.path()), &place, None::<&str>, flags, None::<&str>).ok();
     }
     let number = fs::metadata("/proc/self/ns/mnt")?.ino();
     Ok(symlink(number.to_string(), Path::new("/").join(MARK))?)

@@ -92,6 +92,24 @@ fn a_lab_outlives_its_agents_and_stays_apart_from_roots_lab() {
 }
 
 #[test]
+fn pods_can_be_added_from_a_nodes_shell_and_with_another_group() {
+    let Some(machine) = Machine::start() else { return };
+    machine.as_root("echo seen >/run/resolv.conf; chmod 644 /run/resolv.conf").ok();
+    machine
+        .as_user(
+            "tartan lab up --nodes 1 --pods 0; tartan lab node exec n1 -- tartan lab pod add a --node n1",
+        )
+        .ok();
+    machine
+        .as_root("setpriv --reuid 65534 --regid 100 --clear-groups /run/bin/tartan lab pod add b --node n1")
+        .ok();
+    machine
+        .as_user("tartan lab matrix; tartan lab exec a -- grep seen /run/resolv.conf; tartan lab down")
+        .ok();
+    machine.assert_nothing_is_left();
+}
+
+#[test]
 fn the_page_is_served_and_opened_outside_the_lab() {
     let Some(machine) = Machine::start() else { return };
     let browser = r#"printf '#!/bin/sh\nid -u >opened\n' >/run/bin/xdg-open; chmod 755 /run/bin/xdg-open"#;

@@ -122,6 +122,8 @@ impl Namespaces {
             // Only the group that created the namespace is mapped, and the user may have changed groups since.
             setgid(Gid::from_raw(0)).context("cannot take the group of your labs")?;
         }
+        // If the previous namespace ended, /proc/self/exe would lose the path of its mount. Keep it until this process exits.
+        std::mem::forget(File::open("/proc/self/ns/mnt").context("cannot open the current mount namespace")?);
         setns(self.mount, CloneFlags::CLONE_NEWNS)
             .context("cannot enter the mount namespace of your labs")?;
         if path.and_then(std::env::set_current_dir).is_err()

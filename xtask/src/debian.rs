@@ -14,8 +14,8 @@ pub(crate) const TO_BUILD: &[&str] =
     &["gcc", "libc6-dev", "make", "pkg-config", "clang", "libelf-dev", "zlib1g-dev"];
 
 /// Packages for the tests that need no privileges. The etcd service does not start in a container. Elsewhere,
-/// `systemctl disable --now etcd` frees port 2379; no test needs the service.
-pub(crate) const TO_TEST: &[&str] = &["git", "etcd-server", "etcd-client"];
+/// `systemctl disable --now etcd` frees port 2379; no test needs the service. BIRD and FRR check generated configurations.
+pub(crate) const TO_TEST: &[&str] = &["git", "etcd-server", "etcd-client", "bird2", "frr"];
 
 /// Packages for the default run's tests in network namespaces.
 pub(crate) const FOR_LABS: &[&str] = &[
@@ -33,7 +33,6 @@ pub(crate) const FOR_LABS: &[&str] = &[
     "podman",
     "busybox-static",
     "socat",
-    "bird2",
 ];
 
 /// Packages for the tests that are left to `--all`. `prometheus` has promtool.
@@ -43,7 +42,6 @@ pub(crate) const FOR_ALL_TESTS: &[&str] = &[
     "tmux",
     "chromium",
     "fonts-inter",
-    "frr",
     "gobgpd",
     "exabgp",
     "libfaketime",

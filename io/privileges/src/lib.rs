@@ -17,7 +17,7 @@ const INITIAL_USER_NAMESPACE: &str = "user:[4026531837]";
 /// The files by which Docker and podman mark a container.
 const CONTAINER_MARKS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];
 
-/// What a process needs if it cannot use a user namespace.
+/// The remedy for a process that cannot use a user namespace.
 pub const NEEDS_ROOT: &str = "run the command as root, with the capabilities CAP_SYS_ADMIN and CAP_NET_ADMIN (in a container: --privileged)";
 
 /// The kernel has refused a step that every lab needs.

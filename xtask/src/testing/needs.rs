@@ -5,7 +5,7 @@ use std::env;
 use super::Part;
 use super::suite::{Test, entries};
 
-/// What limits the tests of one run.
+/// The conditions that limit which tests run.
 #[derive(Debug, Default)]
 pub(crate) struct Conditions {
     /// True for the default run, which takes only the `quick` tests from packages that have such a list.
@@ -21,7 +21,7 @@ pub(super) enum Verdict {
     LeaveToAll,
 }
 
-/// What a package's tests need, according to `[package.metadata.tests]`.
+/// The requirements of a package's tests, according to `[package.metadata.tests]`.
 #[derive(Debug, Default)]
 pub(super) struct Needs {
     /// The tests of the default run. If the list is empty, that run has all tests.

@@ -22,7 +22,7 @@ pub(crate) struct Suite {
     alone: Vec<Vec<String>>,
     /// The tests that are mostly idle, from the packages' Cargo.toml files.
     waiting: Vec<String>,
-    /// What the tests of each package need.
+    /// The requirements of the tests, by package.
     needs: BTreeMap<String, Needs>,
     /// The test files that are selected to run.
     choice: Choice,

@@ -72,36 +72,40 @@ fn an_address_moves_when_its_nodes_cable_is_pulled() {
     }
 }
 
-#[test]
-fn killed_agents_lose_no_packet() {
+/// Runs `action` while a client on the nodes' link sends datagrams and connects to `targets`. Asserts that nothing is lost.
+fn without_loss(lab: &Lab, targets: &[SocketAddr], action: impl FnOnce()) {
     const INTERVAL: Duration = Duration::from_millis(5);
-    let (lab, targets) = with_load_balancer("--preset canal");
-    let all_holders = || targets.iter().map(|target| holders(&lab, target.ip())).collect::<Vec<_>>();
-    let (before, wire) = (all_holders(), lab.netns("wire"));
+    let wire = lab.netns("wire");
     let probes: Vec<Probe> =
         targets.iter().map(|target| Probe::start(&wire, target.ip(), INTERVAL)).collect();
     let loads: Vec<Load> = targets.iter().map(|target| Load::start(&wire, *target)).collect();
-    for node in NODES {
-        lab.lab(&["fault", "add", "kill", node]).ok();
-        // Flush the client's neighbor cache so that it must resolve the address again. Then give the other nodes time to claim
-        // the address.
-        run_command(Command::new("ip").args([
-            "-n",
-            &lab.netns_name("wire"),
-            "neigh",
-            "flush",
-            "dev",
-            "wire",
-        ]))
-        .ok();
-        sleep(Duration::from_millis(1500));
-        lab.lab(&["fault", "clear"]).ok();
-        lab.wait_until_healthy(&NODES);
-        assert_eq!(all_holders(), before);
-    }
+    action();
     Load::assert_none_failed(loads);
     for outcome in probes.into_iter().map(Probe::finish) {
         assert!(outcome.lost.is_empty(), "{outcome:?}");
+    }
+}
+
+#[test]
+fn killed_agents_lose_no_packet() {
+    let (lab, targets) = with_load_balancer("--preset canal");
+    let all_holders = || targets.iter().map(|target| holders(&lab, target.ip())).collect::<Vec<_>>();
+    let before = all_holders();
+    for node in NODES {
+        without_loss(&lab, &targets, || {
+            lab.lab(&["fault", "add", "kill", node]).ok();
+        });
+        // Make the client resolve the addresses again. It must be idle, because deleting an incomplete neighbor entry drops
+        // the queued packets and fails their connections (`neigh_invalidate`, net/core/neighbour.c).
+        let wire = lab.netns_name("wire");
+        run_command(Command::new("ip").args(["-n", &wire, "neigh", "flush", "dev", "wire"])).ok();
+        without_loss(&lab, &targets, || {
+            // Give the other nodes time to claim the addresses.
+            sleep(Duration::from_millis(1500));
+            lab.lab(&["fault", "clear"]).ok();
+            lab.wait_until_healthy(&NODES);
+        });
+        assert_eq!(all_holders(), before);
     }
 }
 

@@ -13,6 +13,7 @@ use crate::{debian, machine, run};
 /// # Errors
 /// Fails if a test fails for a reason other than a snapshot mismatch. The changes are still shown.
 pub(crate) fn run(root: &Path) -> Result<()> {
+    debian::ensure(debian::TO_BUILD)?;
     run::shown(&mut run::cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
     let stop = Stop::on_signals()?;
     let at_once = std::thread::available_parallelism()?.get();

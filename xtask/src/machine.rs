@@ -30,7 +30,8 @@ pub(crate) fn why_not_root() -> Option<String> {
     why_no_namespace()
 }
 
-fn why_no_namespace() -> Option<String> {
+/// Returns why this process cannot create network namespaces as root, with the remedy.
+pub(crate) fn why_no_namespace() -> Option<String> {
     let denied = tartan_privileges::try_as_root().err()?;
     Some(format!("{denied}; {}", tartan_privileges::NEEDS_ROOT))
 }

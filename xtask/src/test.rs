@@ -35,6 +35,9 @@ pub(crate) struct Options {
     /// Run all tests. Fill every cache first, and fail on a skipped test unless the kernel lacks a feature that it needs.
     #[arg(long)]
     all: bool,
+    /// With --only or a filter, select only among the tests of the default run.
+    #[arg(long, conflicts_with = "all")]
+    quick: bool,
     /// Fail on skipped tests as --all does, unless this process cannot create network namespaces.
     #[arg(long)]
     strict: bool,
@@ -46,6 +49,31 @@ pub(crate) struct Options {
     /// How many scenarios run at once; half as many mostly idle ones run in addition [default: the number of cores plus 2].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     labs: Option<u16>,
+}
+
+impl Options {
+    /// Returns true if no option selects steps or tests.
+    fn is_whole(&self) -> bool {
+        self.only.is_empty() && self.filter.is_empty()
+    }
+
+    /// Returns true if the tests outside the `quick` lists are left out.
+    fn is_quick(&self) -> bool {
+        self.quick || self.is_whole() && !self.all
+    }
+
+    /// Returns the arguments that run one step again under the same conditions.
+    fn rerun_arguments(&self, step: Step) -> String {
+        let mut arguments = format!("--only {}", step.name());
+        for (flag, is_set) in
+            [(" --all", self.all), (" --quick", self.is_quick()), (" --strict", self.strict)]
+        {
+            if is_set {
+                arguments += flag;
+            }
+        }
+        arguments
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -86,7 +114,6 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
     if let Some(obstacle) = &obstacle {
         println!("Tests that configure the kernel will be skipped: {obstacle}");
     }
-    let is_whole = options.only.is_empty() && options.filter.is_empty();
     let stop = Stop::on_signals()?;
     let cores = std::thread::available_parallelism()?.get();
     let labs = options.labs.map_or(cores + EXTRA_CONCURRENT_TESTS, usize::from);
@@ -95,9 +122,8 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
         stop,
         cores,
         labs,
-        is_whole,
-        forbids_skips: options.all || options.strict && obstacle.is_none(),
-        conditions: Conditions { is_quick: is_whole && !options.all, obstacle },
+        forbids_skips: options.all || options.strict && machine::why_no_namespace().is_none(),
+        conditions: Conditions { is_quick: options.is_quick(), obstacle },
         crates: Crates::restore(root)?,
         options,
         is_linted: false,
@@ -156,8 +182,6 @@ struct Run<'a> {
     stop: Stop,
     cores: usize,
     labs: usize,
-    /// True if no option selects steps or tests.
-    is_whole: bool,
     forbids_skips: bool,
     conditions: Conditions,
     crates: Crates<'a>,
@@ -174,9 +198,9 @@ impl Run<'_> {
         for &step in steps {
             let Err(error) = self.timed(step) else { continue };
             failures.push(format!(
-                "FAILED in step `{0}`: {error:#}\n  again: cargo xtask test --only {0}{1}",
+                "FAILED in step `{}`: {error:#}\n  again: cargo xtask test {}",
                 step.name(),
-                if self.options.all { " --all" } else { "" }
+                self.options.rerun_arguments(step)
             ));
             // Stop if later steps depend on the failed step, or if a signal has arrived.
             if matches!(step, Step::Packages | Step::Build | Step::Caches) || self.stop.is_requested() {
@@ -247,7 +271,7 @@ impl Run<'_> {
         if self.options.all {
             packages.extend(debian::FOR_ALL_TESTS);
         }
-        if self.is_whole && !web::has_npm(self.root) {
+        if self.options.is_whole() && !web::has_npm(self.root) {
             packages.extend(web::PACKAGES);
         }
         if let Err(error) = debian::ensure(&packages) {
@@ -273,7 +297,7 @@ impl Run<'_> {
 
     fn web(&mut self) -> Result<()> {
         // In a whole run, the first step has tried this already.
-        if !self.is_whole && !web::has_npm(self.root) {
+        if !self.options.is_whole() && !web::has_npm(self.root) {
             debian::ensure(web::PACKAGES)?;
         }
         if !web::has_npm(self.root) {
@@ -296,16 +320,27 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Tolerates a failed installation, because most of the selected tests probably do not need it.
+    fn optional(&self, installed: Result<()>) -> Result<()> {
+        if let Err(error) = &installed
+            && !self.forbids_skips
+        {
+            println!("warning: {error:#}\nThe tests that need this will fail or be skipped.");
+            return Ok(());
+        }
+        installed
+    }
+
     /// Builds programs and tests with one cargo command, which keeps all cores busy while a large crate is parsed or a program
     /// is linked. A full run then saves the compiled dependencies to the cache, so that they are kept even if a test fails.
     fn build(&mut self) -> Result<()> {
         let targets = ["--workspace", "--bins", "--tests"];
-        if self.is_whole && self.crates.is_first_build() {
+        if self.options.is_whole() && self.crates.is_first_build() {
             self.is_linted = self.crates.build_and_lint(&targets)?;
         } else {
             self.crates.build("build", &targets)?;
         }
-        if self.is_whole {
+        if self.options.is_whole() {
             self.crates.keep();
         }
         Ok(())
@@ -315,7 +350,7 @@ impl Run<'_> {
         let tests = testing::select(self.root, part, &self.options.filter, &self.conditions)?;
         let has_tests = tests.running().next().is_some();
         if tests.exceeds_default_run {
-            debian::ensure_all()?;
+            self.optional(debian::ensure_all())?;
         }
         if part == Part::Scenarios && has_tests {
             // `cargo test --test FILE` does not build the programs of other packages.
@@ -323,7 +358,7 @@ impl Run<'_> {
                 self.build()?;
             }
             if tests.exceeds_default_run {
-                envoy::run(self.root)?;
+                self.optional(envoy::run(self.root))?;
             }
         }
         let settings = Settings {
@@ -352,10 +387,27 @@ fn fill_caches(root: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn steps(arguments: &str) -> Vec<Step> {
+    fn options(arguments: &str) -> Options {
         let command = Options::augment_args(clap::Command::new("test").no_binary_name(true));
         let matches = command.get_matches_from(arguments.split_whitespace());
-        chosen(&clap::FromArgMatches::from_arg_matches(&matches).unwrap())
+        clap::FromArgMatches::from_arg_matches(&matches).unwrap()
+    }
+
+    fn steps(arguments: &str) -> Vec<Step> {
+        chosen(&options(arguments))
+    }
+
+    #[test]
+    fn a_failed_step_is_rerun_with_the_same_tests() {
+        for (arguments, is_quick) in
+            [("", true), ("--strict", true), ("--all", false), ("--only unit", false)]
+        {
+            let first = options(arguments);
+            let again = options(&first.rerun_arguments(Step::Unit));
+            assert_eq!(again.only, [Step::Unit]);
+            assert_eq!((first.is_quick(), again.is_quick()), (is_quick, is_quick), "{arguments}");
+            assert_eq!((again.all, again.strict), (first.all, first.strict), "{arguments}");
+        }
     }
 
     #[test]

@@ -36,6 +36,9 @@ jobs:
           init-shell: none
       - &components
         run: rustup component add rustfmt clippy
+      - &user-namespaces
+        name: Allow user namespaces, for the tests of labs without root
+        run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
       - run: git config --global --add safe.directory '*'
       - run: .ci/run
 
@@ -52,5 +55,6 @@ jobs:
           fetch-depth: 0
       - *micromamba
       - *components
+      - *user-namespaces
       - run: git config --global --add safe.directory '*'
       - run: cargo xtask test --all

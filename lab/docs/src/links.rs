@@ -32,6 +32,9 @@ fn exists(from: &Path, link: &str) -> bool {
 
 #[test]
 fn links_lead_to_pages_and_headings() {
+    if !root().join(".git").exists() {
+        return println!("SKIPPED: git lists the pages, and this directory is not a git checkout");
+    }
     let link = Regex::new(r"\]\(([^):\s]+)\)").expect("a valid pattern");
     let mention = Regex::new(r"\b(docs/[a-z0-9/-]+\.md(#[a-z0-9_-]+)?)").expect("a valid pattern");
     let mut git = Command::new("git");

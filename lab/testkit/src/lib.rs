@@ -13,5 +13,5 @@ mod skip;
 pub mod store_suite;
 mod wait;
 
-pub use skip::{lacks_namespaces, skip};
+pub use skip::{lacks_host_users, lacks_namespaces, lacks_program, skip};
 pub use wait::{holds_within, wait_until, wait_until_traced};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tartan_rpc::DelQueue;
-use tartan_testkit::lacks_namespaces;
+use tartan_testkit::{lacks_host_users, lacks_namespaces, skip};
 
 use crate::harness::{Agent, Netns, PLUGIN, PluginOutput, added, run};
 
@@ -153,6 +153,9 @@ fn teardown_without_an_agent_is_queued() {
 
 #[test]
 fn create_leaves_the_addresses_to_the_agent() {
+    if lacks_host_users() {
+        return;
+    }
     let network = json!({"name": "blue", "id": "5770d2", "driver": "tartan", "internal": false, "options": {"network": "blue"}});
     let ran = call(&["create"], &network);
     let answer: Value = serde_json::from_str(&ran.stdout).unwrap();
@@ -166,8 +169,9 @@ fn create_leaves_the_addresses_to_the_agent() {
 
 #[test]
 fn rootless_is_refused_in_one_sentence() {
-    if lacks_namespaces() {
-        return;
+    let probe = Command::new("unshare").args(["--user", "--map-root-user", "true"]).output();
+    if !probe.is_ok_and(|output| output.status.success()) {
+        return skip("`unshare` cannot create a user namespace");
     }
     let network = json!({"name": "blue", "id": "5770d2", "driver": "tartan"});
     let container = container(Path::new("/nonexistent/s"));

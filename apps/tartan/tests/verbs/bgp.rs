@@ -5,8 +5,12 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use tartan_objects::object::ObjectKind;
+use tartan_testkit::lacks_program;
 
 use crate::harness::{Agent, run};
+
+const BIRD: &str = "/usr/sbin/bird";
+const VTYSH: &str = "/usr/bin/vtysh";
 
 #[test]
 fn bgp_peers_as_a_table() {
@@ -80,8 +84,8 @@ fn check(software: &str, text: &str) -> Result<(), String> {
     fs::write(&file, text).unwrap();
     // `--vty_socket` points to the temporary directory, so that vtysh finds no daemon to connect to.
     let (program, options) = match software {
-        "bird" => ("/usr/sbin/bird", &["-p", "-c"][..]),
-        _ => ("/usr/bin/vtysh", &["-C", "--vty_socket", place, "-f"][..]),
+        "bird" => (BIRD, &["-p", "-c"][..]),
+        _ => (VTYSH, &["-C", "--vty_socket", place, "-f"][..]),
     };
     let ran = run(Command::new(program).args(options).arg(&file), "");
     if ran.code == 0 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
@@ -132,6 +136,9 @@ fn bird_accepts_the_generated_configuration() {
         }
         protocol bgp tartan_fd00__1 from tartan_2 { description "n1"; neighbor fd00::1 as 64520; }
         "#);
+    if lacks_program(BIRD) {
+        return;
+    }
     assert_eq!(check("bird", &text), Ok(()));
     assert!(
         check("bird", &text.replace("bfd graceful", "bfd gracefully")).is_err(),
@@ -203,6 +210,9 @@ fn frr_accepts_the_generated_configuration() {
          exit-address-family
         exit
         "#);
+    if lacks_program(VTYSH) {
+        return;
+    }
     assert_eq!(check("frr", &text), Ok(()));
     assert!(
         check("frr", &text.replace("ttl-security", "ttl-safety")).is_err(),

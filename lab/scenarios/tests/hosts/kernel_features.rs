@@ -4,6 +4,7 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
+use tartan_kernel::features::{KernelFeature, Support};
 use tartan_scenarios::{Lab, programs, run_command, wait_until};
 use tempfile::TempDir;
 
@@ -29,6 +30,8 @@ fn routed_pods_with_bpf_guards_need_neither_family() {
     let (folder, lab) =
         (without_families(), Lab::up("t-families", &["--preset", "canal", "--nodes", "2", "--pods", "1"]));
     if lab.status("n1")["guards"] != "programs" {
+        let support = KernelFeature::BpfGuards.test().unwrap();
+        assert_ne!(support, Support::Present, "the agent does not use BPF guards");
         return println!("SKIPPED: this kernel has no BPF guards");
     }
     lab.restart_agent_of(folder.path(), "n1");

@@ -1,5 +1,6 @@
 //! Tests labs without root. Each test has its own PID namespace, so it sees no other labs of the user `nobody`.
 
+use std::path::Path;
 use std::process::Output;
 
 use tartan_docs::{Transcript, root};
@@ -27,8 +28,14 @@ impl Machine {
             root().display()
         );
         machine.as_root(&setup).ok();
+        if !Path::new("/proc/self/ns/user").exists() {
+            println!("SKIPPED: this kernel has no user namespaces");
+            return None;
+        }
         if machine.as_user("unshare -Urnm true").code != 0 {
-            println!("SKIPPED: this kernel gives ordinary users no user namespaces");
+            println!(
+                "SKIPPED: a setting of this host denies user namespaces to ordinary users; see docs/guides/lab.md"
+            );
             return None;
         }
         Some(machine)

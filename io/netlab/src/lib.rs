@@ -33,5 +33,7 @@ mod shared;
 pub mod state;
 pub mod status;
 pub mod store;
+#[allow(unsafe_code, reason = "inherited descriptors are plain numbers")]
+mod sys;
 pub mod up;
 pub mod wire;

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use tartan_kernel::netns;
 
 use crate::error::Usage;
+use crate::sys;
 
 /// Environment variable for the directory of the executables. The default is the running executable's directory.
 pub const DIRECTORY_VARIABLE: &str = "TARTAN_BIN_DIR";
@@ -32,7 +33,9 @@ impl Programs {
     /// Fails if an executable is missing. The error explains how to build it.
     pub fn find() -> Result<Programs> {
         let directory = match std::env::var_os(DIRECTORY_VARIABLE) {
-            Some(directory) => PathBuf::from(directory),
+            // The programs start in another working directory.
+            Some(directory) => std::path::absolute(directory)
+                .with_context(|| Usage(format!("{DIRECTORY_VARIABLE} is not a directory")))?,
             None => {
                 let program =
                     std::env::current_exe().context("cannot determine the path of this executable")?;
@@ -78,11 +81,13 @@ impl Programs {
     }
 }
 
-/// Starts a program inside a network namespace.
+/// Starts a program inside a network namespace. It inherits only standard input, output and error.
 ///
 /// # Errors
 /// Fails if the namespace cannot be entered or the program cannot be started.
 pub fn spawn_in(netns: BorrowedFd<'_>, command: &mut Command) -> Result<Child> {
+    // The lab's processes outlive this command. They must not keep a lock or a pipe of the script that called it.
+    sys::close_descriptors_on_exec().context("cannot list the open files of this process")?;
     // A child process inherits the network namespace of the thread that spawns it.
     let started: io::Result<Child> = netns::run_in(netns, || command.spawn())?;
     started.with_context(|| format!("cannot start {}", Path::new(command.get_program()).display()))

@@ -126,10 +126,12 @@ impl Namespaces {
         std::mem::forget(File::open("/proc/self/ns/mnt").context("cannot open the current mount namespace")?);
         setns(self.mount, CloneFlags::CLONE_NEWNS)
             .context("cannot enter the mount namespace of your labs")?;
-        if path.and_then(std::env::set_current_dir).is_err()
-            && let Ok(directory) = directory
-        {
-            fchdir(directory).context("cannot return to the working directory")?;
+        if path.and_then(std::env::set_current_dir).is_ok() {
+            return Ok(());
+        }
+        match directory {
+            Ok(directory) => fchdir(directory).context("cannot return to the working directory")?,
+            Err(error) => eprintln!("warning: cannot open the working directory: {error}; using / instead"),
         }
         Ok(())
     }

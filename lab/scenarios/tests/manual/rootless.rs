@@ -117,6 +117,21 @@ fn pods_can_be_added_from_a_nodes_shell_and_with_another_group() {
 }
 
 #[test]
+fn a_lab_works_from_any_directory_and_keeps_no_lock_of_its_caller() {
+    let Some(machine) = Machine::start() else { return };
+    let script = "here=$PWD; cd /run
+        TARTAN_BIN_DIR=bin flock $here/lock tartan lab up --nodes 1 --pods 1 --store etcd
+        flock --nonblock $here/lock true";
+    machine.as_user(script).ok();
+    let in_closed = format!("mkdir -m 700 closed; cd closed; {AS_NOBODY} /run/bin/tartan lab exec p1 -- pwd");
+    let lost = machine.as_root(&in_closed).ok();
+    assert!(lost.stdout == "/\n" && lost.stderr.contains("working directory"), "{lost:?}");
+    machine.as_user("tartan lab down").ok();
+    machine.as_root(&format!("rm lock; {script}; tartan lab down")).ok();
+    machine.assert_nothing_is_left();
+}
+
+#[test]
 fn the_page_is_served_and_opened_outside_the_lab() {
     let Some(machine) = Machine::start() else { return };
     let browser = r#"printf '#!/bin/sh\nid -u >opened\n' >/run/bin/xdg-open; chmod 755 /run/bin/xdg-open"#;

@@ -17,6 +17,9 @@ use crate::run;
 use cache::Cache;
 use lints::Lints;
 
+/// The script that compiles the workspace's crates with clippy, and their dependencies with rustc.
+const LINT_WRAPPER: &str = "xtask/lint-wrapper";
+
 /// The dependencies that the builds of one run use.
 pub(crate) struct Crates<'a> {
     root: &'a Path,
@@ -80,9 +83,8 @@ impl<'a> Crates<'a> {
     /// Fails if the build fails.
     pub(crate) fn build_and_lint(&mut self, arguments: &[&str]) -> Result<bool> {
         let mut command = run::cargo(self.root, &["build", "--message-format=json"]);
-        let output =
-            command.args(arguments).env("RUSTC_WRAPPER", "clippy-driver").stderr(Stdio::inherit()).output();
-        let output = output.context("cannot start cargo")?;
+        command.args(arguments).env("RUSTC_WRAPPER", self.root.join(LINT_WRAPPER));
+        let output = command.stderr(Stdio::inherit()).output().context("cannot start cargo")?;
         let messages = String::from_utf8_lossy(&output.stdout);
         let lints = Lints::read(&messages, &self.members)?;
         eprint!("{}", lints.diagnostics.concat());
@@ -142,6 +144,35 @@ mod tests {
             "executable": null,
             "fresh": true,
         })
+    }
+
+    #[test]
+    fn the_first_build_lints_members_and_survives_cargo_clippy() {
+        let folder = tempfile::tempdir().unwrap();
+        let package = |name| format!("[package]\nname = '{name}'\nedition = '2024'\n");
+        let workspace = "[dependencies]\ndependency.path = '../dependency'\n[workspace]\n";
+        for (path, text) in [
+            ("dependency/Cargo.toml", package("dependency")),
+            ("dependency/build.rs", "fn main() {}".into()),
+            ("dependency/src/lib.rs", String::new()),
+            ("member/Cargo.toml", package("member") + workspace),
+            ("member/src/lib.rs", "pub fn one() -> u8 { return 1; }".into()),
+        ] {
+            let path = folder.path().join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        let cargo = |verb: &str, wrapper: &Path| {
+            let mut command = run::cargo(&folder.path().join("member"), &[verb, "--target-dir=target"]);
+            let output = command.env("RUSTC_WRAPPER", wrapper).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8(output.stderr).unwrap()
+        };
+        let wrapper = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(LINT_WRAPPER);
+        assert!(cargo("build", &wrapper).contains("needless_return"));
+        cargo("clippy", Path::new(""));
+        let second = cargo("build", Path::new(""));
+        assert!(!second.contains("Compiling"), "{second}");
     }
 
     #[test]

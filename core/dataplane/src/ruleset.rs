@@ -1,9 +1,11 @@
 //! The ruleset: the chains and sets of all tables that the agent keeps, apart from the policy table. Rules name no pod
 //! and no peer; those are set elements, which are reconciled separately.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::Serialize;
+use tartan_model::Attachment;
 
 use crate::nftables::{Table, TableFamily};
 use crate::{DockerHost, antispoof, host_ports, masquerade, plain, querier, services};
@@ -22,6 +24,9 @@ pub struct Ruleset {
     /// The tables that features define, each named `tartan.FEATURE`.
     #[serde(skip)]
     pub features: Vec<Table>,
+    /// While `parts` is `None`, the attachments that are already known. Their tables are added if the kernel lacks them.
+    #[serde(skip)]
+    pub known_attachments: BTreeSet<Attachment>,
 }
 
 /// The chains of the main tables that exist only where they are needed, because they slow packets down.
@@ -88,11 +93,30 @@ impl Ruleset {
         main.into_iter().chain(features).collect()
     }
 
-    pub(crate) fn matches(&self, found: &Ruleset) -> bool {
-        match self.parts {
-            Some(_) => self == found,
-            None => self.intact == found.intact && (found.refuses_plain || !self.refuses_plain),
+    /// Returns what the kernel has after this ruleset, whose `parts` are unknown, is written over `found`.
+    pub fn added_to(&self, found: &Ruleset) -> Ruleset {
+        let mut parts = found.parts.unwrap_or_default();
+        if self.known_attachments.contains(&Attachment::Bridge) {
+            parts.no_bridged_pods = false;
         }
+        if self.known_attachments.contains(&Attachment::Routed) {
+            parts.no_routed_pods = false;
+        }
+        Ruleset {
+            parts: Some(parts),
+            refuses_plain: found.refuses_plain || self.refuses_plain,
+            ..found.clone()
+        }
+    }
+
+    pub(crate) fn matches(&self, found: &Ruleset) -> bool {
+        if self.parts.is_some() {
+            return self == found;
+        }
+        let added = self.added_to(found);
+        self.intact == found.intact
+            && added.refuses_plain == found.refuses_plain
+            && added.parts == Some(found.parts.unwrap_or_default())
     }
 }
 

@@ -81,18 +81,13 @@ impl KernelState {
         if let Some(Row::Ruleset(found)) = self.rows.get(&Key::Ruleset) {
             had.clone_from(found);
         }
-        let mut new = if ruleset.parts.is_some() { ruleset.clone() } else { had.clone() };
-        new.refuses_plain |= ruleset.refuses_plain;
+        let new = if ruleset.parts.is_some() { ruleset.clone() } else { ruleset.added_to(&had) };
         // Set elements are deleted with their `tartan.FEATURE` table.
         had.features.retain(|old| new.features.iter().all(|table| table.id != old.id));
         let is_deleted =
             |row: &Row| matches!(row, Row::Element(it) if had.features.iter().any(|old| old.id == it.table));
         self.rows.retain(|row| !is_deleted(row));
-        self.rows.insert(Row::Ruleset(Ruleset {
-            intact: true,
-            parts: Some(new.parts.unwrap_or_default()),
-            ..new
-        }));
+        self.rows.insert(Row::Ruleset(Ruleset { intact: true, ..new }));
     }
 
     /// Creates an IPsec state or policy. The kernel rejects a duplicate key instead of replacing the object

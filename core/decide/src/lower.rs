@@ -143,6 +143,7 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
         parts,
         refuses_plain: node.refuses_plain,
         features: node.services.iter().map(tartan_dataplane::services::table).collect(),
+        known_attachments: if parts.is_none() { node.attachments.clone() } else { BTreeSet::new() },
     })];
     if let Some(out) = egress {
         let pairs = [

@@ -190,7 +190,7 @@ fn guard(is_required: bool) -> Vec<Row> {
         intact: true,
         parts: Some(Parts::default()),
         refuses_plain: is_required,
-        features: Vec::new(),
+        ..Ruleset::default()
     };
     vec![
         Row::Ruleset(ruleset),

@@ -82,7 +82,7 @@ fn want_filter(dice: &mut Dice) -> Vec<Row> {
             intact: true,
             parts: Some(parts),
             refuses_plain,
-            features: Vec::new(),
+            ..Ruleset::default()
         }));
         rows.extend(want_ranges(dice));
         // At most one host port, forwarded to a random pod.

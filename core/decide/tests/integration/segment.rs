@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{Key, Parts, Row, Ruleset};
 use tartan_decide::query::add_result;
 use tartan_decide::{
     AddressRequest, Attach, Choice, Loan, ProbeSummary, Refused, Reservation, Scope, SleevePeer, Update,
@@ -54,6 +56,12 @@ fn network(name: &str, spec: &str) -> Network {
 
 /// Returns the World of n1 in a cluster of `nodes` nodes. Each node N owns the block 10.32.N.0/24.
 fn world(nodes: u8, spec: &str) -> World {
+    let mut world = world_before_sync(nodes, spec);
+    world.apply(Update::InSync).unwrap();
+    world
+}
+
+fn world_before_sync(nodes: u8, spec: &str) -> World {
     let mut world = World::new(id(1), "n1".parse().unwrap());
     let uplink = Uplink {
         name: "eth0".parse().unwrap(),
@@ -77,7 +85,6 @@ fn world(nodes: u8, spec: &str) -> World {
         let block = format!("10.32.{n}.0/24").parse().unwrap();
         updates.push(Update::Block(network.name.clone(), block, Some(id(n))));
     }
-    updates.push(Update::InSync);
     updates.into_iter().for_each(|update| drop(world.apply(update).unwrap()));
     world
 }
@@ -443,4 +450,20 @@ fn conflicting_segment_settings_are_rejected() {
     );
     let direct = conflict("preset: weave, vxlan: {vni: 2}, paths: [direct]").unwrap();
     assert!(direct.starts_with("path direct carries no Ethernet frames"), "{direct}");
+}
+
+#[test]
+fn a_segment_gets_the_bridge_table_before_the_initial_sync() {
+    let mut world = world_before_sync(2, "");
+    for is_in_sync in [false, true] {
+        let rows = tartan_decide::lower(&world.decide(&Scope::Node).choice.unwrap(), None);
+        let Some(Row::Ruleset(wanted)) = rows.iter().find(|row| row.key() == Key::Ruleset) else {
+            panic!("{rows:?}")
+        };
+        assert_eq!(wanted.parts.is_some(), is_in_sync);
+        let without_table = Ruleset::of(Parts { no_bridged_pods: true, ..Parts::default() });
+        let parts = wanted.parts.or(wanted.added_to(&without_table).parts).unwrap();
+        assert!(parts.needs(TableFamily::Bridge, false), "{wanted:?}");
+        world.apply(Update::InSync).unwrap();
+    }
 }

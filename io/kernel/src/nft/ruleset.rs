@@ -164,12 +164,8 @@ impl Ruleset {
 
     /// Declares the desired tables. If `wanted` does not specify the optional parts, keeps those that are in the kernel.
     fn configure(&mut self, wanted: &dataplane::Ruleset) -> Result<(), KernelError> {
-        let row = if wanted.parts.is_some() { wanted.clone() } else { self.read_row()? };
-        self.row = dataplane::Ruleset {
-            intact: true,
-            refuses_plain: row.refuses_plain || wanted.refuses_plain,
-            ..row
-        };
+        let row = if wanted.parts.is_some() { wanted.clone() } else { wanted.added_to(&self.read_row()?) };
+        self.row = dataplane::Ruleset { intact: true, ..row };
         (self.docker, self.docker_host) = self.read_docker()?;
         let parts = self.row.parts.unwrap_or_default();
         let is_needed =

@@ -8,7 +8,7 @@ use tartan_dataplane::masquerade::{CROSS_NETWORK, LOCAL_PODS, MASQUERADED, NOT_M
 use tartan_dataplane::nftables::{ByFamily, TableFamily};
 use tartan_dataplane::{KernelState, Key, Parts, Protocol, Row, Ruleset, Step, diff};
 use tartan_kernel::Kernel;
-use tartan_model::{Cidr, Mac, Vni};
+use tartan_model::{Attachment, Cidr, Mac, Vni};
 
 use crate::common::{Scratch, ifname, veth};
 
@@ -161,14 +161,37 @@ fn optional_parts_are_added_and_removed() {
     let mut next = scratch.kernel();
     let mut host = next.read(&[]).unwrap();
     let parts = Parts { masquerade: true, isolation: true, bridge_policy: true, ..Parts::default() };
-    let found = Ruleset { intact: false, parts: Some(parts), refuses_plain: false, features: Vec::new() };
+    let found = Ruleset { intact: false, parts: Some(parts), refuses_plain: false, ..Ruleset::default() };
     assert_eq!(host.rows.get(&Key::Ruleset), Some(&Row::Ruleset(found.clone())));
     let unknown =
-        Row::Ruleset(Ruleset { intact: true, parts: None, refuses_plain: false, features: Vec::new() });
+        Row::Ruleset(Ruleset { intact: true, parts: None, refuses_plain: false, ..Ruleset::default() });
     let answers = next.apply(&[Step::Change { from: Row::Ruleset(found), to: unknown }]);
     assert_eq!(answers, [Ok(())]);
     follow(&mut next, &mut host);
     assert_eq!(filter_rows(&host), all);
+}
+
+/// Links are created before the initial sync is complete. Without their tables, pods could forge addresses, and a segment's
+/// multicast queries would silence other nodes' bridges.
+#[test]
+fn tables_of_known_attachments_exist_before_the_parts_are_known() {
+    let scratch = Scratch::new();
+    let mut kernel = scratch.kernel();
+    let mut host = kernel.read(&[]).unwrap();
+    // The last case shows that a table stays while the agent does not know all attachments.
+    for (known, has_bridge, has_arp) in [
+        (None, false, false),
+        (Some(Attachment::Bridge), true, false),
+        (Some(Attachment::Routed), true, true),
+    ] {
+        let wanted =
+            Ruleset { intact: true, known_attachments: known.into_iter().collect(), ..Ruleset::default() };
+        settle(&mut kernel, &mut host, &[Row::Ruleset(wanted)]);
+        let found = scratch.kernel().read(&[]).unwrap();
+        let parts = Parts { no_bridged_pods: !has_bridge, no_routed_pods: !has_arp, ..Parts::default() };
+        let expected = Ruleset { intact: false, ..Ruleset::of(parts) };
+        assert_eq!(found.rows.get(&Key::Ruleset), Some(&Row::Ruleset(expected)), "{known:?}");
+    }
 }
 
 /// A single transaction can redirect a host port to another pod.
@@ -262,7 +285,7 @@ fn ruleset_round_trips_and_is_owned() {
             intact: false,
             parts: Some(Parts::default()),
             refuses_plain: false,
-            features: Vec::new()
+            ..Ruleset::default()
         }))
     );
     assert_eq!(filter_rows(&host).len(), sorted.len());

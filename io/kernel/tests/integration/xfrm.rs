@@ -195,7 +195,7 @@ fn unencrypted_packets_are_dropped_where_encryption_is_required() {
             intact: true,
             parts: Some(Parts::default()),
             refuses_plain: true,
-            features: Vec::new(),
+            ..Ruleset::default()
         }),
         TUNNEL_PORTS.element(TableFamily::Inet, (Protocol::Udp, 8472_u16)),
         ENCRYPTED_VNIS
@@ -227,7 +227,7 @@ fn unencrypted_packets_stay_dropped_until_all_networks_are_known() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let ruleset = |parts, refuses_plain| {
-        Row::Ruleset(Ruleset { intact: true, parts, refuses_plain, features: Vec::new() })
+        Row::Ruleset(Ruleset { intact: true, parts, refuses_plain, ..Ruleset::default() })
     };
     let all = Some(Parts::default());
     let unknown = [(None, false, false), (None, true, true), (None, false, true)];

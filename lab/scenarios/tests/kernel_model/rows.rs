@@ -71,7 +71,7 @@ pub(crate) fn filter(dice: &mut Dice<'_>) -> Row {
                 intact: true,
                 parts,
                 refuses_plain: dice.roll(2) == 1,
-                features: Vec::new(),
+                ..Ruleset::default()
             })
         }
         1 => SOURCES.element(table, (pod, mac(1 + dice.roll(2)), ip(dice.word(&["10.0.1.5", "10.0.1.6"])))),

@@ -7,9 +7,11 @@ mod verbs;
 
 use std::time::Duration;
 
+use nix::errno::Errno;
+use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
 use tartan_api::rpc::{Answer, FailureCode, Request};
-use tartan_testkit::lacks_namespaces;
+use tartan_testkit::{lacks_namespaces, skip};
 
 use harness::{Agent, Call, Netns, added, conf};
 
@@ -459,13 +461,24 @@ fn a_path_that_is_no_network_namespace_is_refused() {
     };
     refused(file.path().to_str().unwrap(), "is not a network namespace");
     refused("/", "is not a network namespace");
-    refused("/proc/self/ns/pid", "is not a network namespace");
     refused("/proc/self/ns/net", "is the host's own network namespace");
     refused("/nonexistent/netns", "cannot be opened (No such file or directory");
     let fifo = tempfile::tempdir().unwrap();
     let fifo = fifo.path().join("fifo");
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRUSR).unwrap();
     refused(fifo.to_str().unwrap(), "is not a network namespace");
+}
+
+#[test]
+fn a_namespace_of_another_type_is_refused() {
+    let path = "/proc/self/ns/pid";
+    // The plugin learns the type from setns(2), which the seccomp profile of a default container forbids.
+    if setns(std::fs::File::open(path).unwrap(), CloneFlags::CLONE_NEWNET) == Err(Errno::EPERM) {
+        return skip("this process may not call setns(2)");
+    }
+    let ran = Call::new("ADD", &conf("1.0.0", "/s")).with("CNI_NETNS", path).run();
+    let (code, msg) = ran.error();
+    assert!(code == 4 && msg.contains(path) && msg.contains("is not a network namespace"), "{code} {msg}");
 }
 
 #[test]

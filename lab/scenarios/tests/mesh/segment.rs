@@ -30,12 +30,13 @@ const MAX_STARTUP_TIME: Duration = Duration::from_secs(10);
 
 #[test]
 fn five_nodes_are_one_segment_in_time() {
-    for more in [&[][..], &["--set", "encryption=required"][..]] {
+    // Without encryption, frames use VXLAN on every kernel. With it, they use the sleeve if the kernel lacks IPsec.
+    for encryption in ["off", "required"] {
         let start = Instant::now();
-        let lab = mesh(5, &[&["--pods", "1", "--family", "dual"], more].concat());
+        let lab = mesh(5, &["--pods", "1", "--family", "dual", "--set", &format!("encryption={encryption}")]);
         assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
         figures::promised(
-            &format!("5 nodes and their pods are one segment {more:?}"),
+            &format!("5 nodes and their pods are one segment, with encryption {encryption}"),
             start.elapsed(),
             MAX_STARTUP_TIME,
         );
@@ -56,7 +57,7 @@ fn five_nodes_are_one_segment_in_time() {
         let ears = ["p2", "p3", "p4", "p5"].map(|pod| Receiver::open(&lab, pod));
         assert_delivered_once(&open_sender(&lab), Ipv4Addr::BROADCAST, &ears);
         let heard = wire.end();
-        assert!(heard.frames > 0 && (more.is_empty() || heard.secrets == 0), "{heard:?}");
+        assert!(heard.frames > 0 && (encryption == "off" || heard.secrets == 0), "{heard:?}");
     }
 }
 

@@ -16,8 +16,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 #[test]
 fn moved_pod_is_reachable_in_time_and_keeps_its_connections() {
-    for more in [&[][..], &["--set", "encryption=required"][..]] {
-        let lab = mesh(3, &[&["--pods", "1", "--family", "dual"], more].concat());
+    for encryption in ["off", "required"] {
+        let lab = mesh(3, &["--pods", "1", "--family", "dual", "--set", &format!("encryption={encryption}")]);
         assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
         let wire = Wire::listen(&lab, 3);
         let [client, server] = ["p1", "p2"].map(|pod| lab.netns(&format!("default_{pod}")));
@@ -45,7 +45,11 @@ fn moved_pod_is_reachable_in_time_and_keeps_its_connections() {
             assert_eq!((&lab.addresses("default/p2"), &mac()), (&addresses, &first_mac));
             wait_until("the connections resume", WAIT_TIMEOUT, || streams.iter().all(Stream::lives));
             let stood = format!("{:.1} s", start.elapsed().as_secs_f64());
-            figures::row(&format!("a pod moves to {node}: its connections stand {more:?}"), &stood, "-");
+            figures::row(
+                &format!("a pod moves to {node}: its connections stand, with encryption {encryption}"),
+                &stood,
+                "-",
+            );
             // The connections cover only the client's node. The other node may learn of the move later.
             assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
         }
@@ -53,12 +57,12 @@ fn moved_pod_is_reachable_in_time_and_keeps_its_connections() {
         for (node, moment) in moved {
             let gap = outcomes.iter().map(|outcome| outcome.gap_after(moment, PROBE_INTERVAL)).max().unwrap();
             figures::promised(
-                &format!("a pod moves to {node}: all others follow {more:?}"),
+                &format!("a pod moves to {node}: all others follow, with encryption {encryption}"),
                 gap,
                 MAX_GAP_AFTER_MOVE,
             );
         }
         let heard = wire.end();
-        assert!(heard.frames > 0 && (more.is_empty() || heard.secrets == 0), "{heard:?}");
+        assert!(heard.frames > 0 && (encryption == "off" || heard.secrets == 0), "{heard:?}");
     }
 }

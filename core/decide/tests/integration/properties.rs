@@ -279,6 +279,11 @@ proptest! {
         }
         let leaving = first.workloads.endpoints().filter(|attached| attached.phase == Phase::Leaving).count();
         prop_assume!(leaving == 0);
+        // A restarted agent undoes unfinished ADDs, which `replay_journal` does not model. Finish them first.
+        let keys: Vec<AttachmentKey> = first.workloads.endpoints().map(|attached| attached.endpoint.key.clone()).collect();
+        for key in keys {
+            records.extend(first.apply(Update::Added(key)).unwrap().records);
+        }
         let mut second = world();
         replay_journal(&records).into_iter().chain(replayed).for_each(|update| { let _ = second.apply(update); });
         [&mut first, &mut second].into_iter().for_each(|world| { world.finish_batch(); });

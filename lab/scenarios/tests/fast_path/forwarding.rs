@@ -76,7 +76,10 @@ fn cached_packets_skip_the_vxlan_device() {
     let packets =
         || ["tx", "rx"].map(|side| bed.n1.link("tartan.1")["stats64"][side]["packets"].as_u64().unwrap());
     for family in Family::ALL {
-        let (pair, before) = (Pair::open(&bed.a, &bed.c, family, Type::STREAM), packets());
+        let pair = Pair::open(&bed.a, &bed.c, family, Type::STREAM);
+        // A TCP connection is cached only after the agents have relaxed its conntrack entries.
+        bed.assert_cached(&pair, &bed.nodes());
+        let before = packets();
         pair.exchange(1000, 100);
         let after = packets();
         assert!(after[0] - before[0] < 100 && after[1] - before[1] < 100, "{family}: {before:?}, {after:?}");

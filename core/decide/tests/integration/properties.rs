@@ -335,6 +335,8 @@ proptest! {
         let _ = world.apply(Update::Uplink(Ok(uplink(&[4], 1500))));
         let _ = world.apply(Update::Network(name(1), None));
         let _ = world.apply(Update::Network(name(0), Some(sample_network(0, 0, "attachment: routed"))));
+        // A node that still runs Calico would be another owner.
+        let _ = world.apply(Update::CalicoBlock("b".into(), None));
         let blocks: Vec<_> = world.ipam.blocks().map(|(network, block, _)| (network.clone(), *block)).collect();
         let _ = world.apply(Update::LeftCluster);
         let _ = world.apply(Update::Block(name(0), block(0, 4, n), None));

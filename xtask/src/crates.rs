@@ -146,6 +146,10 @@ mod tests {
         })
     }
 
+    fn lint_wrapper() -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(LINT_WRAPPER)
+    }
+
     #[test]
     fn the_first_build_lints_members_and_survives_cargo_clippy() {
         let folder = tempfile::tempdir().unwrap();
@@ -168,11 +172,19 @@ mod tests {
             assert!(output.status.success(), "{output:?}");
             String::from_utf8(output.stderr).unwrap()
         };
-        let wrapper = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(LINT_WRAPPER);
-        assert!(cargo("build", &wrapper).contains("needless_return"));
+        assert!(cargo("build", &lint_wrapper()).contains("needless_return"));
         cargo("clippy", Path::new(""));
         let second = cargo("build", Path::new(""));
         assert!(!second.contains("Compiling"), "{second}");
+    }
+
+    #[test]
+    fn the_lint_wrapper_keeps_variables_with_a_hyphen_in_their_name() {
+        let name = "CARGO_BIN_EXE_tartan-cni";
+        let mut wrapper = std::process::Command::new(lint_wrapper());
+        wrapper.env_remove("CARGO_PRIMARY_PACKAGE").env(name, "path");
+        let output = wrapper.args(["printenv", name]).output().unwrap();
+        assert_eq!(output.stdout, b"path\n");
     }
 
     #[test]

@@ -72,5 +72,9 @@ fn routed_pods_in_a_network_that_has_become_a_segment_make_the_node_unhealthy() 
     wait_until("status names the pod", WAIT_TIMEOUT, || {
         told(&lab, "n1", "PodsOutsideSegment").contains("default/p1")
     });
+    // `lab up` does not wait until gossip has carried the other node's pod.
+    wait_until("n1 knows the other node's pod", WAIT_TIMEOUT, || {
+        lab.ask("n1", &["endpoints", "--all"]).to_string().contains("p2")
+    });
     assert_eq!((lab.verb("n1", &["status"]).code, lab.verb("n1", &["explain", "p1", "p2:80"]).code), (1, 1));
 }

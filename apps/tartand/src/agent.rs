@@ -257,6 +257,7 @@ impl<K: NodeKernel> Agent<K> {
                 }
             }
             // A completed iteration of the loop shows that the agent is alive. `/healthz` uses the same criterion.
+            self.events.note_progress(Instant::now());
             if let Some(watchdog) = &mut watchdog {
                 watchdog.report(now);
             }

@@ -1,9 +1,9 @@
 //! The events that other threads send to the event loop, and the eventfd that wakes the loop.
 
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryIter, channel};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -19,6 +19,10 @@ use crate::query::{Query, View};
 use crate::reply::{Reply, failure};
 use crate::routing::{RouteEvent, RouteSink};
 use crate::tunnel::{TunnelEvent, TunnelSink};
+
+/// Maximum time since the last finished iteration for which a busy event loop counts as alive. It exceeds the kubelet's
+/// interval between probes, which is also the longest time that an idle loop sleeps in Kubernetes.
+const MAX_STALL: Duration = Duration::from_secs(20);
 
 /// A message for the event loop.
 pub enum Event {
@@ -43,12 +47,16 @@ pub enum Event {
 pub struct Inbox {
     sender: Sender<Event>,
     wakeup: Arc<EventFd>,
+    /// The time at which the event loop last finished an iteration.
+    progress: Arc<Mutex<Instant>>,
 }
 
 /// The receiving end of an [`Inbox`], which the event loop reads.
 pub struct Events {
     receiver: Receiver<Event>,
     wakeup: Arc<EventFd>,
+    /// The time at which the event loop last finished an iteration.
+    progress: Arc<Mutex<Instant>>,
 }
 
 impl Inbox {
@@ -57,7 +65,17 @@ impl Inbox {
         let wakeup = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
             .context("cannot create an eventfd")?;
         let (wakeup, (sender, receiver)) = (Arc::new(wakeup), channel());
-        Ok((Inbox { sender, wakeup: wakeup.clone() }, Events { receiver, wakeup }))
+        let progress = Arc::new(Mutex::new(Instant::now()));
+        let inbox = Inbox { sender, wakeup: wakeup.clone(), progress: progress.clone() };
+        Ok((inbox, Events { receiver, wakeup, progress }))
+    }
+
+    /// Succeeds if the event loop answers within `timeout`, or is busy but has finished an iteration within [`MAX_STALL`].
+    /// Restarting a slow agent would only add load.
+    pub(crate) fn check_alive(&self, timeout: Duration) -> Result<(), Failure> {
+        let Err(failure) = self.ask(Needs::NOTHING, timeout, |_| ()) else { return Ok(()) };
+        let stall = self.progress.lock().unwrap_or_else(PoisonError::into_inner).elapsed();
+        if failure.code == FailureCode::TryAgain && stall < MAX_STALL { Ok(()) } else { Err(failure) }
     }
 
     /// Sends an event to the event loop. Returns false if the loop has ended.
@@ -123,6 +141,11 @@ impl Inbox {
 }
 
 impl Events {
+    /// Records that the event loop has finished an iteration.
+    pub(crate) fn note_progress(&self, now: Instant) {
+        *self.progress.lock().unwrap_or_else(PoisonError::into_inner) = now;
+    }
+
     /// Resets the eventfd, and returns all pending events.
     pub(crate) fn drain(&self) -> TryIter<'_, Event> {
         // The read fails if the counter is already zero, which is harmless.
@@ -134,5 +157,22 @@ impl Events {
 impl AsFd for Events {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.wakeup.as_fd()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_loop_is_alive_until_it_stalls_or_ends() {
+        let (inbox, events) = Inbox::new().unwrap();
+        let check = || inbox.check_alive(Duration::ZERO).map_err(|failure| failure.code);
+        events.note_progress(Instant::now().checked_sub(MAX_STALL).unwrap());
+        assert_eq!(check(), Err(FailureCode::TryAgain));
+        events.note_progress(Instant::now());
+        assert_eq!(check(), Ok(()));
+        drop(events);
+        assert_eq!(check(), Err(FailureCode::Stopping));
     }
 }

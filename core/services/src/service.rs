@@ -11,8 +11,10 @@ use tartan_objects::service::{self, ServicePort, ServiceSpec};
 
 use crate::load_balancer::{ADDRESSES, POOLS};
 
-/// The label that hands a Service to another implementation than the cluster's default.
-const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
+/// The labels with which kube-proxy ignores a Service, whatever their value. The first hands the Service to another
+/// implementation than the cluster's default.
+const IGNORED_LABELS: [&str; 2] =
+    ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 
 /// A Service. It is deserialized from an object of the Kubernetes API.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -26,7 +28,8 @@ pub struct Service {
     pub created: String,
     /// The annotations that request LoadBalancer addresses.
     pub annotations: BTreeMap<String, String>,
-    pub has_other_proxy: bool,
+    /// True if a label tells the cluster's default proxy not to serve the Service.
+    pub is_ignored: bool,
     pub spec: ServiceSpec,
     pub ingress: Vec<Ingress>,
 }
@@ -92,7 +95,7 @@ impl TryFrom<Served> for Service {
             version: metadata.resource_version,
             created: metadata.creation_timestamp,
             annotations: metadata.annotations.into_iter().filter(is_read).collect(),
-            has_other_proxy: metadata.labels.contains_key(PROXY_NAME),
+            is_ignored: IGNORED_LABELS.iter().any(|label| metadata.labels.contains_key(*label)),
             spec,
             ingress: status.load_balancer.ingress.into_iter().flatten().map(ingress).collect(),
         })
@@ -120,7 +123,7 @@ impl From<&service::Service> for Service {
                 .into_iter()
                 .map(|address| Ingress { address: Some(address), is_proxy: false })
                 .collect(),
-            has_other_proxy: stored.metadata.labels.contains_key(PROXY_NAME),
+            is_ignored: IGNORED_LABELS.iter().any(|label| stored.metadata.labels.contains_key(*label)),
             ..Service::new(
                 stored.metadata.object_name(),
                 written.created.clone().unwrap_or_default(),
@@ -134,7 +137,7 @@ impl Service {
     /// Returns a Service that does not come from Kubernetes.
     pub fn new(name: ObjectName, created: String, spec: ServiceSpec) -> Service {
         let (uid, version, annotations, ingress) = Default::default();
-        Service { name, uid, version, created, annotations, has_other_proxy: false, spec, ingress }
+        Service { name, uid, version, created, annotations, is_ignored: false, spec, ingress }
     }
 
     pub fn namespace(&self) -> &str {
@@ -187,7 +190,7 @@ impl Service {
     /// families of its cluster IPs.
     pub fn frontends(&self) -> BTreeMap<Frontend, (Exposure, &ServicePort)> {
         let mut all = BTreeMap::new();
-        if self.has_other_proxy {
+        if self.is_ignored {
             return all;
         }
         let has_family = |host: Host| self.spec.addresses.iter().any(|own| Family::of(*own) == host.family());
@@ -207,5 +210,27 @@ impl Service {
             }
         }
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_service_with_a_label_that_kube_proxy_skips_has_no_frontends() {
+        let count = |labels: Value| {
+            let metadata = json!({"name": "web", "namespace": "shop", "labels": labels});
+            let spec = json!({"clusterIP": "10.96.0.51", "ports": [{"port": 80}]});
+            let object = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec});
+            let served: Service = serde_json::from_value(object.clone()).unwrap();
+            let stored: service::Service = serde_json::from_value(object).unwrap();
+            [served.frontends().len(), Service::from(&stored).frontends().len()]
+        };
+        assert_eq!(count(json!({})), [1, 1]);
+        assert_eq!(count(json!({"service.kubernetes.io/headless": ""})), [0, 0]);
+        assert_eq!(count(json!({"service.kubernetes.io/service-proxy-name": "other"})), [0, 0]);
     }
 }

@@ -103,12 +103,18 @@ pub struct Reply {
     /// The value of the Content-Type header.
     pub content_type: &'static str,
     pub body: String,
+    /// Further headers, whose values are numbers. Their names must be in lower case.
+    pub headers: Vec<(&'static str, usize)>,
 }
 
 impl Reply {
+    pub fn new(status: u16, content_type: &'static str, body: impl Into<String>) -> Reply {
+        Reply { status, content_type, body: body.into(), headers: Vec::new() }
+    }
+
     /// Creates a plain text response.
     pub fn text(status: u16, body: impl Into<String>) -> Reply {
-        Reply { status, content_type: "text/plain; charset=utf-8", body: body.into() }
+        Reply::new(status, "text/plain; charset=utf-8", body)
     }
 }
 
@@ -324,6 +330,9 @@ fn response(reply: Reply, headers: &[(&'static str, &'static str)]) -> Response<
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(reply.content_type));
     for (name, value) in headers {
         response.headers_mut().insert(*name, HeaderValue::from_static(value));
+    }
+    for (name, value) in reply.headers {
+        response.headers_mut().insert(name, value.into());
     }
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));

@@ -13,7 +13,7 @@ struct Echo;
 impl Handler for Echo {
     fn handle(&self, path: &str, accept: &str) -> Reply {
         assert!(path != "/panic", "a handler that fails");
-        Reply { status: 200, content_type: "text/plain; charset=utf-8", body: format!("{path} {accept}") }
+        Reply::new(200, "text/plain; charset=utf-8", format!("{path} {accept}"))
     }
 }
 
@@ -22,12 +22,12 @@ struct Mirror;
 
 impl Handler for Mirror {
     fn handle(&self, _: &str, _: &str) -> Reply {
-        Reply { status: 404, content_type: "text/plain", body: String::new() }
+        Reply::new(404, "text/plain", String::new())
     }
 
     fn post(&self, path: &str, body: &[u8]) -> Reply {
         let body = format!("{path} {}", String::from_utf8_lossy(body));
-        Reply { status: 200, content_type: "text/plain", body }
+        Reply::new(200, "text/plain", body)
     }
 }
 

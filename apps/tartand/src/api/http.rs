@@ -42,7 +42,7 @@ impl HttpApi {
     }
 
     fn health(&self) -> Reply {
-        match self.inbox.ask(Needs::NOTHING, HEALTH_TIMEOUT, |_| ()) {
+        match self.inbox.check_alive(HEALTH_TIMEOUT) {
             Ok(()) => Reply::text(200, "ok\n"),
             Err(failure) => Reply::text(503, format!("{failure}\n")),
         }
@@ -73,6 +73,6 @@ impl HttpApi {
             self.metrics.ready.set(0);
         }
         let (content_type, body) = self.metrics.text(accept);
-        Reply { status: 200, content_type, body }
+        Reply::new(200, content_type, body)
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use serde_json::json;
+use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 use tartan_http::{Handler, Reply, Serving};
 use tartan_model::{Family, ObjectName};
@@ -17,6 +17,8 @@ const NODE_PORT: Listener = (10_256, None);
 const INTERVAL: Duration = Duration::from_secs(3);
 /// The node is unhealthy if its rules have not been current for this long.
 const MAX_AGE: Duration = Duration::from_secs(60);
+/// The header with the number of local endpoints, by which a load balancer can weight nodes.
+const WEIGHT: &str = "x-load-balancing-endpoint-weight";
 
 /// A port, in one family or in both.
 type Listener = (u16, Option<Family>);
@@ -136,26 +138,51 @@ fn listen((port, family): Listener) -> io::Result<TcpListener> {
 impl Handler for Port {
     fn handle(&self, path: &str, _: &str) -> Reply {
         let facts = lock(&self.facts);
-        let is_live = facts.current_at.elapsed() < MAX_AGE;
-        let (is_healthy, body) = match (facts.services.get(&self.listener), path) {
-            (Some((service, endpoints)), _) => {
-                let service = json!({"namespace": service.namespace, "name": service.name});
-                (
-                    is_live && *endpoints > 0,
-                    json!({"service": service, "localEndpoints": endpoints, "serviceProxyHealthy": is_live}),
-                )
+        let age = facts.current_at.elapsed();
+        let is_live = age < MAX_AGE;
+        if let Some((service, endpoints)) = facts.services.get(&self.listener) {
+            let service = json!({"namespace": service.namespace, "name": service.name});
+            let body =
+                json!({"service": service, "localEndpoints": endpoints, "serviceProxyHealthy": is_live});
+            return Reply { headers: vec![(WEIGHT, *endpoints)], ..reply(is_live && *endpoints > 0, &body) };
+        }
+        #[allow(clippy::disallowed_methods, reason = "the times are only shown")]
+        let now = SystemTime::now();
+        let [updated, current] = [now.checked_sub(age).unwrap_or(now), now]
+            .map(|time| humantime::format_rfc3339_nanos(time).to_string());
+        match path {
+            "/livez" if self.listener == NODE_PORT => {
+                reply(is_live, &json!({"lastUpdated": updated, "currentTime": current, "healthy": is_live}))
             }
-            (None, "/livez") if self.listener == NODE_PORT => (is_live, json!({"healthy": is_live})),
-            (None, "/healthz") if self.listener == NODE_PORT => (
-                is_live && !facts.is_draining,
-                json!({"healthy": is_live, "nodeEligible": !facts.is_draining}),
-            ),
-            (None, _) => return Reply::text(404, "use /healthz or /livez\n"),
-        };
-        Reply {
-            status: if is_healthy { 200 } else { 503 },
-            content_type: "application/json",
-            body: body.to_string(),
+            "/healthz" if self.listener == NODE_PORT => {
+                let is_eligible = !facts.is_draining;
+                let body = json!({"lastUpdated": updated, "currentTime": current, "healthy": is_live, "nodeEligible": is_eligible});
+                reply(is_live && is_eligible, &body)
+            }
+            _ => Reply::text(404, "use /healthz or /livez\n"),
+        }
+    }
+}
+
+fn reply(is_healthy: bool, body: &Value) -> Reply {
+    Reply::new(if is_healthy { 200 } else { 503 }, "application/json", body.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_have_the_times_and_the_weight_that_kube_proxy_sends() {
+        let age = Duration::from_secs(5);
+        let mut ports = HealthPorts::new(Instant::now().checked_sub(age).unwrap());
+        ports.note(&"shop/web".parse().unwrap(), vec![((32_000, None), 3)]);
+        let get = |listener, path| Port { listener, facts: ports.facts.clone() }.handle(path, "");
+        assert_eq!(get((32_000, None), "/").headers, [(WEIGHT, 3)]);
+        for path in ["/healthz", "/livez"] {
+            let body: Value = serde_json::from_str(&get(NODE_PORT, path).body).unwrap();
+            let time = |key: &str| humantime::parse_rfc3339(body[key].as_str().unwrap()).unwrap();
+            assert!(time("currentTime").duration_since(time("lastUpdated")).unwrap() >= age, "{body}");
         }
     }
 }

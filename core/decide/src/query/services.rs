@@ -35,7 +35,7 @@ pub fn link_addresses(world: &World, name: &ObjectName) -> Vec<LinkAddress> {
     let proxy = world.services.proxy();
     let Some(service) = world.services.served(name) else { return Vec::new() };
     let Some(uplink) = world.local.uplink() else { return Vec::new() };
-    if service.has_other_proxy {
+    if service.is_ignored {
         return Vec::new();
     }
     let elect = |address: IpAddr| {
@@ -81,7 +81,7 @@ fn accepting<'a>(world: &World, service: &Service, nodes: &'a [Node]) -> impl It
 pub fn health_checks(world: &World, name: &ObjectName) -> Vec<((u16, Option<Family>), usize)> {
     let Some(service) = world.services.served(name) else { return Vec::new() };
     let port = service.spec.health_check_node_port.unwrap_or(0);
-    if port == 0 || service.has_other_proxy || !service.spec.is_externally_local() {
+    if port == 0 || service.is_ignored || !service.spec.is_externally_local() {
         return Vec::new();
     }
     let endpoints = world.services.proxy().catalog().endpoints(name);
@@ -114,7 +114,7 @@ pub fn unannounced_addresses(world: &World) -> Vec<(IpAddr, String)> {
         pools.iter().any(|it| it.contains(*address)) && !subnets.iter().any(|it| it.contains(*address))
     };
     let mut messages = Vec::new();
-    for service in proxy.catalog().services().filter(|it| !it.has_other_proxy) {
+    for service in proxy.catalog().services().filter(|it| !it.is_ignored) {
         for address in service.load_balancer_addresses().filter(is_unannounced) {
             let message = format!(
                 "no node announces {address} of Service {}, because it is outside the nodes' subnets and there is no BGP \

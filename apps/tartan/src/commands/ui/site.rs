@@ -122,7 +122,7 @@ impl Handler for Site {
     fn handle(&self, path: &str, _accept: &str) -> Reply {
         if path == "/" || path.starts_with("/open/") {
             let body = if path == "/" { INDEX } else { REDIRECT }.replace("{token}", &self.token);
-            return Reply { status: 200, content_type: "text/html; charset=utf-8", body };
+            return Reply::new(200, "text/html; charset=utf-8", body);
         }
         let Some((name, text)) = FILES.iter().find(|(name, _)| *name == below_token(path)) else {
             return Reply::text(404, "not found\n");
@@ -132,7 +132,7 @@ impl Handler for Site {
             Some("svg") => "image/svg+xml",
             _ => "text/javascript; charset=utf-8",
         };
-        Reply { status: 200, content_type, body: (*text).into() }
+        Reply::new(200, content_type, *text)
     }
 
     fn post(&self, path: &str, body: &[u8]) -> Reply {
@@ -150,7 +150,7 @@ fn answer<Q: DeserializeOwned, A: Serialize>(body: &[u8], ask: impl FnOnce(Q) ->
         return Reply::text(400, "the request is not valid\n");
     };
     match ask(request).and_then(|answer| Ok(serde_json::to_string(&answer)?)) {
-        Ok(body) => Reply { status: 200, content_type: "application/json", body },
+        Ok(body) => Reply::new(200, "application/json", body),
         Err(error) => Reply::text(503, format!("{error:#}\n")),
     }
 }

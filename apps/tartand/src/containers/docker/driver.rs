@@ -89,7 +89,7 @@ impl Handler for Driver {
                 None => return Reply::text(404, "this release does not support this method\n"),
             },
         };
-        Reply { status: 200, content_type: CONTENT_TYPE, body: answer.to_string() }
+        Reply::new(200, CONTENT_TYPE, answer.to_string())
     }
 }
 

@@ -127,6 +127,7 @@ impl Generator<'_> {
         match self.chance.below(24) {
             0 => labels["service.kubernetes.io/service-proxy-name"] = "other".into(),
             1..4 if kind == "ClusterIP" => spec["clusterIP"] = "None".into(),
+            4 => labels["service.kubernetes.io/headless"] = "".into(),
             _ => {}
         }
         let hints = self.pick(&["none", "none", "zones", "nodes", "some"]);

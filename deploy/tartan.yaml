@@ -663,6 +663,10 @@ spec:
                 description: Whether egress policies also apply to traffic to the pod's own node (policy), or not (allow).
                 type: string
                 enum: [policy, allow]
+              missingPolicyTypes:
+                description: Whether a policy of crd.projectcalico.org/v1 without types isolates both directions, or those with rules.
+                type: string
+                enum: [both, fromRules]
               masquerade:
                 description: Whether traffic that leaves the cluster gets the node's address. The default is true.
                 type: boolean

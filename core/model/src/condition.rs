@@ -87,7 +87,7 @@ codes! {
         ManifestNotApplied, ManifestOmitsSettings, MeshMismatch, MeshVersion, MtuLowered, NamesBlocked,
         NamesNotServed, NamespacesWithoutIpPool, NobodyAsks, NodesLackKinds, NodesLackProtections,
         ObjectInvalid, ObjectOverwritten, ObjectsRemoved, OtherDefaultRoute, PasswordExposed,
-        PodsOutsideClusterCidr, PodsOutsidePools, PodWithoutInterface, PolicyRuleNotUnderstood,
+        PodsOutsideClusterCidr, PodsOutsidePools, PodWithoutInterface, PolicyRuleNotUnderstood, PolicyTypesMissing,
         PoolOutsidePodCidrs, PoolOverlapsRoute, ProfileMissing, ProxyDoesNotAsk, PublishedPortInUse,
         KubeProxyRulesLeft, KubeProxyRunning, LoadBalancerAnsweredTwice, LoadBalancerNotAnswered, NodesLackServices,
         ServiceHostSetupFailed, ServiceNotServed,

@@ -3,7 +3,7 @@
 use crate::Node;
 
 /// The generation (version number) of the object kinds and features that this release supports. Each node publishes it.
-pub const KNOWN_KINDS: u32 = 8;
+pub const KNOWN_KINDS: u32 = 9;
 
 /// A capability that agents of some releases lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +40,8 @@ pub enum Feature {
     NodeKeys,
     /// The path `wireguard`, and `spec.wireguardFallback`.
     WireGuard,
+    /// `spec.missingPolicyTypes`.
+    MissingPolicyTypes,
 }
 
 impl Feature {
@@ -61,6 +63,7 @@ impl Feature {
             Feature::Services => 6,
             Feature::DnsNames => 7,
             Feature::NodeKeys | Feature::WireGuard => 8,
+            Feature::MissingPolicyTypes => 9,
         }
     }
 

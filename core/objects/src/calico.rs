@@ -17,6 +17,7 @@ mod policy;
 mod pool;
 mod profile;
 mod rule;
+mod stored;
 mod tier;
 mod value;
 
@@ -61,6 +62,7 @@ pub use profile::{Profile, ProfileKind, ProfileSpec};
 pub use rule::{
     CalicoRule, EntityRule, HttpMatch, HttpPath, IcmpMatch, RuleAction, RuleMetadata, ServiceAccountMatch,
 };
+pub use stored::{METADATA_ANNOTATION, PolicyVersion, STORED_VERSION, StoredMetadata, Version};
 pub use tier::{Tier, TierKind, TierSpec};
 pub use value::{AsNumber, CommunityValue, ObjectSelector, PeerAddress, RestartTime, ValueError};
 
@@ -76,8 +78,8 @@ pub enum CalicoVersion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     rename_all = "camelCase",
-    from = "Written<K, S, V, ClusterMeta>",
-    bound(deserialize = "K: Deserialize<'de>, S: Deserialize<'de>, V: Deserialize<'de>")
+    try_from = "Written<K, S, V, ClusterMeta>",
+    bound(deserialize = "K: Deserialize<'de>, S: Deserialize<'de>, V: Deserialize<'de> + Version<S>")
 )]
 pub struct Resource<K, S, V = CalicoVersion> {
     pub api_version: V,
@@ -90,8 +92,8 @@ pub struct Resource<K, S, V = CalicoVersion> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     rename_all = "camelCase",
-    from = "Written<K, S, V, ObjectMeta>",
-    bound(deserialize = "K: Deserialize<'de>, S: Deserialize<'de>, V: Deserialize<'de>")
+    try_from = "Written<K, S, V, ObjectMeta>",
+    bound(deserialize = "K: Deserialize<'de>, S: Deserialize<'de>, V: Deserialize<'de> + Version<S>")
 )]
 pub struct NamespacedResource<K, S, V = CalicoVersion> {
     pub api_version: V,
@@ -119,17 +121,21 @@ struct Written<K, S, V, M> {
     _status: Ignored,
 }
 
-impl<K, S, V> From<Written<K, S, V, ClusterMeta>> for Resource<K, S, V> {
-    fn from(written: Written<K, S, V, ClusterMeta>) -> Resource<K, S, V> {
-        let Written { api_version, kind, metadata, spec: OrEmpty(spec), .. } = written;
-        Resource { api_version, kind, metadata, spec }
+impl<K, S, V: Version<S>> TryFrom<Written<K, S, V, ClusterMeta>> for Resource<K, S, V> {
+    type Error = String;
+    fn try_from(written: Written<K, S, V, ClusterMeta>) -> Result<Self, String> {
+        let Written { mut api_version, kind, mut metadata, spec: OrEmpty(mut spec), .. } = written;
+        api_version.convert(&mut spec, &mut metadata.labels, &mut metadata.annotations)?;
+        Ok(Resource { api_version, kind, metadata, spec })
     }
 }
 
-impl<K, S, V> From<Written<K, S, V, ObjectMeta>> for NamespacedResource<K, S, V> {
-    fn from(written: Written<K, S, V, ObjectMeta>) -> NamespacedResource<K, S, V> {
-        let Written { api_version, kind, metadata, spec: OrEmpty(spec), .. } = written;
-        NamespacedResource { api_version, kind, metadata, spec }
+impl<K, S, V: Version<S>> TryFrom<Written<K, S, V, ObjectMeta>> for NamespacedResource<K, S, V> {
+    type Error = String;
+    fn try_from(written: Written<K, S, V, ObjectMeta>) -> Result<Self, String> {
+        let Written { mut api_version, kind, mut metadata, spec: OrEmpty(mut spec), .. } = written;
+        api_version.convert(&mut spec, &mut metadata.labels, &mut metadata.annotations)?;
+        Ok(NamespacedResource { api_version, kind, metadata, spec })
     }
 }
 

@@ -59,6 +59,12 @@ pub struct Annotations {
         skip_serializing_if = "Option::is_none"
     )]
     pub applied_from: Option<Source>,
+    /// The metadata that the user wrote, in an object that Calico has stored. Parsing a Calico object removes it.
+    #[serde(rename = "projectcalico.org/metadata", default, skip_serializing_if = "Option::is_none")]
+    pub calico_metadata: Option<String>,
+    /// The name of a policy in Calico's CRDs, by which Felix sorts policies of equal order. Default: the object's name.
+    #[serde(rename = "tartan.dev/stored-name", default, skip_serializing_if = "Option::is_none")]
+    pub stored_name: Option<Name>,
     /// The pools from which pods get IPv4 addresses, in Calico's format: a JSON list.
     #[serde(rename = "cni.projectcalico.org/ipv4pools", default, skip_serializing_if = "Option::is_none")]
     pub ipv4_pools: Option<String>,

@@ -180,6 +180,21 @@ pub struct Spec {
     /// How long a policy rule with a DNS name still allows an address after the TTL of its DNS answer has passed. Default: 600.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lookup_grace_seconds: Option<u32>,
+    /// `both` or `fromRules`: the directions that a policy of `crd.projectcalico.org/v1` isolates if it has no `types`
+    /// (docs/guides/moving-from-calico.md#policies-without-types). `both` applies once every network with policy has it.
+    /// Default: a new network with policy gets `both`; a network that was stored without this key uses `fromRules`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_policy_types: Option<MissingPolicyTypes>,
+}
+
+/// The directions that a policy in Calico's stored form applies to if it has no `types`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum MissingPolicyTypes {
+    /// Ingress and egress, as in Felix.
+    Both,
+    /// The directions that have rules, as if `calicoctl` had written the policy.
+    FromRules,
 }
 
 /// The source address of a node's own connections to pods on the path `direct`.
@@ -370,6 +385,8 @@ pub struct Network {
     pub flow_log: bool,
     /// The source address of nodes' own connections to pods on the path `direct`.
     pub node_source_address: NodeSourceAddress,
+    /// The directions of stored Calico policies without `types`. `None` (never set) takes them from the rules.
+    pub missing_policy_types: Option<MissingPolicyTypes>,
 }
 
 /// Settings that apply to a single pool of a network.
@@ -477,6 +494,7 @@ impl ClusterNetwork {
             fast_path: spec.fast_path.unwrap_or_default(),
             flow_log: spec.flow_log.unwrap_or_default(),
             node_source_address: spec.node_source_address.unwrap_or_default(),
+            missing_policy_types: spec.missing_policy_types,
         };
         network.check()?;
         Ok(network)
@@ -494,8 +512,9 @@ impl ClusterNetwork {
     }
 
     /// Records the defaults of a new network: `fastPath: auto`, `flowLog: true`, `nodeSourceAddress: uplink` for
-    /// `calico`, and `encryption: required` for `weave`. Keeps them when the same file is applied again. Call it only
-    /// where the network is written: a stored network without these values has older defaults.
+    /// `calico`, `missingPolicyTypes: both` with policy, and `encryption: required` for `weave`. Keeps them when the same
+    /// file is applied again. Call it only where the network is written: a stored network without these values has older
+    /// defaults.
     pub fn record_defaults(&mut self, stored: Option<&ClusterNetwork>) {
         let recorded = stored.map_or(Some(FastPath::Auto), |stored| stored.spec.fast_path);
         self.spec.fast_path = self.spec.fast_path.or(recorded);
@@ -504,6 +523,12 @@ impl ClusterNetwork {
         let for_calico = (self.spec.preset == Some(Preset::Calico)).then_some(NodeSourceAddress::Uplink);
         let recorded = stored.map_or(for_calico, |stored| stored.spec.node_source_address);
         self.spec.node_source_address = self.spec.node_source_address.or(recorded);
+        if self.spec.missing_policy_types.is_none() {
+            self.spec.missing_policy_types = stored.and_then(|stored| stored.spec.missing_policy_types);
+        }
+        if self.enforces_policies() && !stored.is_some_and(ClusterNetwork::enforces_policies) {
+            self.spec.missing_policy_types.get_or_insert(MissingPolicyTypes::Both);
+        }
         let is_weave = |spec: &Spec| spec.preset == Some(Preset::Weave);
         let keeps = |stored: &ClusterNetwork| {
             is_weave(&stored.spec) && stored.spec.encryption == Some(Encryption::Required)

@@ -13,10 +13,11 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tartan_model::Name;
 use thiserror::Error;
 
-use crate::calico::{Checked, Diagnostic, refusal_in_file};
+use crate::calico::{CalicoPolicySpec, Checked, Diagnostic, PolicyVersion, refusal_in_file};
 use crate::cluster_policy::ClusterPolicySpec;
 use crate::meta::Source;
 use crate::network::NetworkError;
+use crate::policy::Direction;
 
 pub(crate) use define::ObjectReader;
 pub use define::ObjectType;
@@ -74,22 +75,42 @@ impl PolicyObject {
         }
     }
 
+    /// Returns the spec of a Calico policy, whether enforced or staged.
+    pub fn calico_policy(&self) -> Option<&CalicoPolicySpec> {
+        match self {
+            PolicyObject::CalicoNetworkPolicy(policy) => Some(&policy.spec),
+            PolicyObject::GlobalNetworkPolicy(policy) => Some(&policy.spec),
+            PolicyObject::StagedNetworkPolicy(policy) => Some(&policy.spec),
+            PolicyObject::StagedGlobalNetworkPolicy(policy) => Some(&policy.spec),
+            _ => None,
+        }
+    }
+
+    /// Replaces the `types` of a Calico policy. Does nothing to other kinds.
+    pub fn set_types(&mut self, types: Vec<Direction>) {
+        let (version, spec) = match self {
+            PolicyObject::CalicoNetworkPolicy(policy) => (&mut policy.api_version, &mut policy.spec),
+            PolicyObject::GlobalNetworkPolicy(policy) => (&mut policy.api_version, &mut policy.spec),
+            PolicyObject::StagedNetworkPolicy(policy) => (&mut policy.api_version, &mut policy.spec),
+            PolicyObject::StagedGlobalNetworkPolicy(policy) => (&mut policy.api_version, &mut policy.spec),
+            _ => return,
+        };
+        *version = if types.is_empty() { PolicyVersion::Stored } else { PolicyVersion::V3 };
+        spec.types = types;
+    }
+
     /// Returns true if the object has DNS names, in a rule or as a network set.
     pub fn has_dns_names(&self) -> bool {
-        let egress = match self {
-            PolicyObject::CalicoNetworkPolicy(policy) => &policy.spec.egress,
-            PolicyObject::GlobalNetworkPolicy(policy) => &policy.spec.egress,
-            PolicyObject::StagedNetworkPolicy(policy) => &policy.spec.egress,
-            PolicyObject::StagedGlobalNetworkPolicy(policy) => &policy.spec.egress,
-            PolicyObject::NetworkSet(set) => return !set.spec.allowed_egress_domains.is_empty(),
-            PolicyObject::GlobalNetworkSet(set) => return !set.spec.allowed_egress_domains.is_empty(),
+        if let Some(spec) = self.calico_policy() {
+            return spec.egress.iter().any(|rule| rule.has_domains());
+        }
+        match self {
+            PolicyObject::NetworkSet(set) => !set.spec.allowed_egress_domains.is_empty(),
+            PolicyObject::GlobalNetworkSet(set) => !set.spec.allowed_egress_domains.is_empty(),
             other => {
-                return other
-                    .cluster_policy()
-                    .is_some_and(|spec| spec.egress.iter().any(|rule| rule.has_names()));
+                other.cluster_policy().is_some_and(|spec| spec.egress.iter().any(|rule| rule.has_names()))
             }
-        };
-        egress.iter().any(|rule| rule.has_domains())
+        }
     }
 
     /// Returns the reason why Calico and `tartan apply` reject this object, if any. An object that is already stored

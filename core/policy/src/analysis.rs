@@ -8,6 +8,7 @@
 mod address_names;
 mod differences;
 mod evaluator;
+mod felix;
 mod graph;
 mod groups;
 mod interner;
@@ -28,6 +29,7 @@ use crate::{Rulebook, Selector};
 
 pub use address_names::{AddressNames, name_sample_addresses};
 pub use differences::{differences, differences_with_open_ports};
+pub use felix::FelixWarning;
 pub use graph::{edges, graph};
 pub use groups::groups_left_out;
 pub use lint::lint;

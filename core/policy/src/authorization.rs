@@ -67,6 +67,7 @@ pub(crate) fn policy(
     Some(Policy {
         tier,
         order: Order::LAST,
+        stored_name: None,
         selector: subject(spec, &namespace, services)?,
         stages: BTreeSet::from([Stage::Local]),
         ingress: Some(rules),

@@ -9,12 +9,13 @@ use tartan_objects::calico::{
     CalicoPolicySpec, CalicoRule, EntityRule, IcmpMatch, ObjectSelector, ProfileSpec, ServiceAccountMatch,
 };
 use tartan_objects::http::RequestMatch;
+use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::policy::{Direction as Type, Ports as WrittenPorts};
 
 use crate::Selector;
 use crate::form::{PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, Tier, Traffic};
 use crate::kubernetes::{ports, within};
-use crate::labels::{ACCOUNT, ACCOUNT_PREFIX, NAMESPACE, NAMESPACE_PREFIX};
+use crate::labels::{ACCOUNT, ACCOUNT_PREFIX, LabelMap, NAMESPACE, NAMESPACE_PREFIX};
 use crate::ports::{ICMP, WITH_PORTS};
 use crate::request::decode_path_patterns;
 use crate::services::Services;
@@ -27,21 +28,24 @@ pub(crate) fn policy(
     tier: Tier,
     services: &Services,
     has_certificates: bool,
+    missing_types: MissingPolicyTypes,
 ) -> Policy {
     let namespace = id.namespace.as_ref();
     let of_accounts = parsed(spec.service_account_selector.as_ref()).map(on_accounts);
     let of_namespaces = parsed(spec.namespace_selector.as_ref()).map(on_namespaces);
-    let own = parsed(spec.selector.as_ref()).cloned();
+    let own = own_selector(spec);
+    let types = spec.directions(missing_types);
     let selectors = [own, of_accounts, of_namespaces].into_iter().flatten();
     let selector = selectors.fold(Selector::All, Selector::and);
     let rules = |kind, direction: Direction, rules: &[CalicoRule]| {
         let has_certificates = has_certificates && direction == Direction::Ingress;
         let rules = || self::rules(rules, direction, namespace, services, has_certificates);
-        spec.types.contains(&kind).then(rules)
+        types.contains(&kind).then(rules)
     };
     Policy {
         tier,
         order: spec.order,
+        stored_name: None,
         selector: match namespace {
             Some(namespace) => within(namespace, selector),
             None => selector,
@@ -53,12 +57,46 @@ pub(crate) fn policy(
     }
 }
 
+/// Returns a policy's `selector`. Beside a selector for namespaces or service accounts, Calico restricts `all()` to the
+/// endpoints that have one, so that a negation there selects no host endpoint.
+pub(crate) fn own_selector(spec: &CalicoPolicySpec) -> Option<Selector> {
+    let selector = parsed(spec.selector.as_ref())?;
+    if spec.namespace_selector.is_some() {
+        Some(replace_all(selector, NAMESPACE))
+    } else if spec.service_account_selector.is_some() {
+        Some(replace_all(selector, ACCOUNT))
+    } else {
+        Some(selector.clone())
+    }
+}
+
+/// Returns true if a global policy's selectors for namespaces and service accounts match an endpoint that has neither.
+pub(crate) fn may_select_hosts(spec: &CalicoPolicySpec) -> bool {
+    let no_labels = LabelMap::new();
+    let of_accounts = parsed(spec.service_account_selector.as_ref()).map(on_accounts);
+    let of_namespaces = parsed(spec.namespace_selector.as_ref()).map(on_namespaces);
+    of_accounts.iter().chain(&of_namespaces).all(|selector| selector.matches(&no_labels))
+}
+
+/// Replaces each `all()` in a selector with `has(label)`.
+fn replace_all(selector: &Selector, label: &str) -> Selector {
+    let each = |parts: &[Selector]| parts.iter().map(|part| replace_all(part, label)).collect();
+    match selector {
+        Selector::All => Selector::Has(label.into()),
+        Selector::Not(inner) => Selector::Not(Box::new(replace_all(inner, label))),
+        Selector::And(parts) => Selector::And(each(parts)),
+        Selector::Or(parts) => Selector::Or(each(parts)),
+        other => other.clone(),
+    }
+}
+
 /// Translates a profile's rules. They apply to the endpoints that list the profile, not to a selector.
 pub(crate) fn profile(id: PolicyId, spec: &ProfileSpec, services: &Services) -> Policy {
     Policy {
         id,
         tier: Tier::missing(""),
         order: Order::LAST,
+        stored_name: None,
         selector: Selector::Global,
         stages: BTreeSet::from([Stage::Local]),
         ingress: Some(rules(&spec.ingress, Direction::Ingress, None, services, false)),
@@ -209,7 +247,7 @@ fn icmp_ports(icmp: &IcmpMatch) -> Ports {
 /// policy, any label condition limits the match to the policy's namespace, unless there is a namespace selector.
 fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<PeerMatch> {
     let accounts = end.service_accounts.as_ref().and_then(accounts);
-    let not_selector = parsed(end.not_selector.as_ref()).cloned();
+    let mut not_selector = parsed(end.not_selector.as_ref()).cloned();
     let selector_parts = accounts.into_iter().chain(parsed(end.selector.as_ref()).cloned());
     let selector_parts = selector_parts.reduce(Selector::and);
     let of_namespaces = match (parsed(end.namespace_selector.as_ref()), namespace) {
@@ -219,8 +257,14 @@ fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<PeerMatch> {
         }
         (None, _) => None,
     };
+    let mut selector = of_namespaces.into_iter().chain(selector_parts).reduce(Selector::and);
+    // Felix applies both selectors to the same object, so another object with the same address excludes nothing
+    // (calico, `combineMatchesIfPossible`).
+    if let Some(excluded) = not_selector.take_if(|_| selector.is_some()) {
+        selector = selector.map(|selector| selector.and(Selector::Not(Box::new(excluded))));
+    }
     let remote = PeerMatch {
-        selector: of_namespaces.into_iter().chain(selector_parts).reduce(Selector::and),
+        selector,
         not_selector,
         nets: (!end.nets.is_empty()).then(|| end.nets.clone()),
         not_nets: end.not_nets.clone(),

@@ -1,6 +1,7 @@
 //! The internal representation of policies and endpoints. Kubernetes, Calico and Istio policies are all translated into
 //! these types before they are compiled.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -22,7 +23,7 @@ use crate::ranges::AddressRanges;
 /// IP protocol number of TCP (IANA, Protocol Numbers).
 pub(crate) const TCP: u8 = 6;
 
-/// Identifies a policy object. Among policies with the same order, the one with the lower ID is evaluated first.
+/// Identifies a policy object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PolicyId {
     pub name: Name,
@@ -130,8 +131,10 @@ impl Tier {
 pub struct Policy {
     pub id: PolicyId,
     pub tier: Tier,
-    /// Position within the tier. Policies with a lower order are evaluated first, and ties are broken by ID.
+    /// Position within the tier. Policies with a lower order are evaluated first. See [`Policy::cmp_position`].
     pub order: Order,
+    /// The policy's name in Calico's CRDs, if that can differ from the name in `id`.
+    pub stored_name: Option<Name>,
     /// Selects the endpoints that the policy applies to.
     pub selector: Selector,
     /// The stages of packet processing at which the policy applies. Pods are evaluated only at [`Stage::Local`].
@@ -143,6 +146,27 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// Compares two policies by their position in the evaluation order.
+    pub fn cmp_position(&self, other: &Policy) -> Ordering {
+        let by_order = (&self.tier, self.order).cmp(&(&other.tier, other.order));
+        by_order.then_with(|| self.tie_breaker().cmp(other.tie_breaker()))
+    }
+
+    /// Returns the text `NAME/NAMESPACE/KIND`, by which Felix sorts policies of equal order (calico, `PolKVLess`).
+    /// Because `-` and `.` sort before `/`, `web-deny` comes before `web`.
+    fn tie_breaker(&self) -> impl Iterator<Item = u8> {
+        let name = self.stored_name.as_ref().unwrap_or(&self.id.name);
+        let namespace = self.id.namespace.as_ref().map_or("", Name::as_str);
+        // A staged policy is previewed at the position that it will have once it is enforced.
+        let kind = match self.id.kind {
+            Kind::NetworkPolicy => "KubernetesNetworkPolicy",
+            Kind::Object(PolicyObjectKind::ClusterNetworkPolicy) => "KubernetesClusterNetworkPolicy",
+            Kind::Object(kind) => kind.kind().trim_start_matches("Staged"),
+            Kind::Waypoint => "Gateway",
+        };
+        [name.as_str(), "/", namespace, "/", kind].into_iter().flat_map(str::bytes)
+    }
+
     /// Returns the rules for a direction, or `None` if the policy does not apply to that direction.
     pub fn rules(&self, direction: Direction) -> Option<&[Rule]> {
         match direction {

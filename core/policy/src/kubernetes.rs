@@ -24,6 +24,7 @@ pub(crate) fn policy(id: PolicyId, namespace: &Name, spec: &PolicySpec, tier: Ti
         id,
         tier,
         order: Order::from(ORDER),
+        stored_name: None,
         selector: within(namespace, pods(&spec.pod_selector)),
         stages: BTreeSet::from([Stage::Local]),
         ingress: rules(Type::Ingress, ingress.collect()),

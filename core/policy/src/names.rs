@@ -23,18 +23,12 @@ pub(crate) fn add_from_sets(policy: &mut Policy, sets: &[(&NetworkSet, EndpointL
     let allowing = policy.egress.iter_mut().flatten().filter(|rule| rule.action == Action::Allow);
     for peer in allowing.flat_map(|rule| rule.peers.iter_mut().flatten()).filter(|peer| !peer.pods_only) {
         let Some(selector) = &peer.selector else { continue };
-        let is_excluded =
-            |labels: &EndpointLabels<'_>| peer.not_selector.as_ref().is_some_and(|it| labels.matches(it));
-        let selected = sets.iter().filter(|(set, labels)| {
-            !set.domains.is_empty() && labels.matches(selector) && !is_excluded(labels)
-        });
+        let selected =
+            sets.iter().filter(|(set, labels)| !set.domains.is_empty() && labels.matches(selector));
         let patterns: Vec<DomainPattern> =
             selected.flat_map(|(set, _)| set.domains.iter().cloned()).collect();
         if !patterns.is_empty() {
-            let excluded =
-                sets.iter().filter(|(_, labels)| is_excluded(labels)).map(|(set, _)| &set.addresses);
-            let ranges = peer.ranges().without(&AddressRanges::union(excluded));
-            peer.names = self::peer(&patterns, &ranges).names;
+            peer.names = self::peer(&patterns, &peer.ranges()).names;
         }
     }
 }

@@ -11,9 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use tartan_model::{DomainName, Name, ObjectName, Order, PolicyName};
-use tartan_objects::calico::{RuleAction, StagedAction, TierSpec};
+use tartan_model::{DomainName, Name, ObjectName, PolicyName};
+use tartan_objects::calico::{RuleAction, StagedAction};
 use tartan_objects::label::Labels;
+use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
@@ -54,6 +55,7 @@ pub struct Rulebook<K> {
     is_staged: bool,
     /// True if rules may match HTTP requests and client certificates, and AuthorizationPolicies are enforced.
     has_service_mesh: bool,
+    missing_types: MissingPolicyTypes,
     /// The pod address pools, without the addresses that nodes have in them.
     pools: AddressRanges,
     invalidation: CacheInvalidation,
@@ -88,6 +90,7 @@ impl<K> Default for Rulebook<K> {
             stale: Stale::default(),
             is_staged: false,
             has_service_mesh: false,
+            missing_types: MissingPolicyTypes::Both,
             pools: AddressRanges::default(),
             invalidation: CacheInvalidation::default(),
             criteria: OnceLock::new(),
@@ -158,6 +161,27 @@ impl<K: Key> Rulebook<K> {
             Some(object) => self.objects.insert(key, object),
             None => self.objects.remove(&key),
         };
+    }
+
+    /// Sets the directions of stored Calico policies without `types`. The change takes effect at the next
+    /// [`Rulebook::settle`].
+    pub fn set_missing_types(&mut self, missing_types: MissingPolicyTypes) {
+        if self.missing_types != missing_types {
+            self.missing_types = missing_types;
+            let affected = self.policies_without_types();
+            self.stale.policies.extend(affected);
+        }
+    }
+
+    /// Returns the policies whose directions depend on [`Rulebook::set_missing_types`].
+    pub fn policies_without_types(&self) -> Vec<PolicyId> {
+        let mut policies = Vec::new();
+        for ((kind, name), object) in &self.objects {
+            if object.calico_policy().is_some_and(|spec| spec.depends_on_missing_types()) {
+                policies.push(PolicyId::of(*kind, name));
+            }
+        }
+        policies
     }
 
     /// Sets or (with None) clears a Service's backends. Known backends take precedence over the pods that the Service's
@@ -431,7 +455,6 @@ impl<K: Key> Rulebook<K> {
     /// Translates a policy to the internal form. Returns None if the object does not exist or is not enforced.
     fn policy(&self, id: &PolicyId) -> Option<Policy> {
         let (id, services) = (id.clone(), &self.services);
-        let calico = |id, spec, tier| calico::policy(id, spec, tier, services, self.has_service_mesh);
         let name = ObjectName { namespace: id.namespace.clone(), name: id.name.clone() };
         let staged_by = |kind| self.staged_action(&(kind, name.clone())).filter(|_| self.is_staged);
         let is_replaced = |kind| staged_by(kind).is_some_and(takes_effect);
@@ -448,6 +471,10 @@ impl<K: Key> Rulebook<K> {
         };
         let object = self.object(kind, &name)?;
         let tier = self.tier(tier_of(object)?);
+        let calico = |id, spec, tier| Policy {
+            stored_name: object.stored_name().cloned(),
+            ..calico::policy(id, spec, tier, services, self.has_service_mesh, self.missing_types)
+        };
         let is_set = |action| self.is_staged && action == StagedAction::Set;
         match object.as_ref() {
             PolicyObject::CalicoNetworkPolicy(policy) => {
@@ -493,17 +520,9 @@ impl<K: Key> Rulebook<K> {
         let key = ObjectName { namespace: None, name: object };
         match self.object(PolicyObjectKind::Tier, &key).map(Arc::as_ref) {
             Some(PolicyObject::Tier(tier)) => {
-                let TierSpec { order, default_action } = &tier.spec;
-                let end =
-                    if *default_action == RuleAction::Pass { TierDefault::Pass } else { TierDefault::Deny };
-                // Calico before 3.29 exports the tier `default` without an order, which must not put it after the baseline.
-                let built_in =
-                    Tier::built_in(name).filter(|_| name == Tier::DEFAULT && *order == Order::LAST);
-                Some(Tier {
-                    order: built_in.map_or(*order, |tier| tier.order),
-                    name: name.into(),
-                    default_action: end,
-                })
+                let passes = tier.spec.default_action == RuleAction::Pass;
+                let default_action = if passes { TierDefault::Pass } else { TierDefault::Deny };
+                Some(Tier { order: tier.spec.effective_order(), name: name.into(), default_action })
             }
             _ => Tier::built_in(name),
         }

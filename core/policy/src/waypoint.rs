@@ -106,6 +106,7 @@ pub(crate) fn policy(gateway: &ObjectName, tier: &str) -> Policy {
         id: PolicyId { name, namespace, kind: Kind::Waypoint },
         tier: Tier::built_in(tier).unwrap_or_else(|| Tier::missing(tier)),
         order: Order::LAST,
+        stored_name: None,
         selector: Selector::All,
         stages: BTreeSet::from([Stage::Local]),
         ingress: Some(rules),

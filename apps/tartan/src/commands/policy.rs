@@ -3,6 +3,7 @@
 
 mod documents;
 mod expected;
+mod felix;
 mod graph;
 mod mesh_settings;
 pub(crate) mod promote;
@@ -87,10 +88,14 @@ fn warn_if_incomplete(left_out: u64) {
 /// Fails if a file is not valid, or if the agent does not answer.
 pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> Result<Vec<LintRow>> {
     if objects.files.is_empty() {
-        return agent()?.ask(&Request::Lint);
+        let agent = agent()?;
+        let rows = agent.ask(&Request::Lint)?;
+        felix::warn_of_cluster(&agent);
+        return Ok(rows);
     }
     let Manifest { objects, documents, .. } = files::read_with_documents(&objects.files)?;
     let site = OfflineCluster::new(&objects);
+    felix::warn_of_files(&site, &documents);
     let called = |policy: &PolicyId, rule| site.rule_name(policy, rule);
     let has_pods = objects.iter().any(|object| matches!(object, Object::Pod(_)));
     let is_judged = |finding: &Finding| {

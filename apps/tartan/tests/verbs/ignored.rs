@@ -144,3 +144,63 @@ fn common_mistakes_get_advice() {
         .tartan(&["import", "calico", "in"]);
     assert!(ran.code == 2 && ran.stderr.contains("did you mean IPPool"), "{}", ran.stderr);
 }
+
+#[test]
+fn lint_warns_of_corrected_meanings_and_of_rules_that_allow_more_than_felix() {
+    let object = |kind: &str, name: &str, spec: &str| {
+        format!(
+            "---\n{{apiVersion: crd.projectcalico.org/v1, kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec}}}}}\n"
+        )
+    };
+    let policy = |name: &str, order: u8, rule: &str| {
+        let spec = format!("selector: '!has(host)', order: {order}, types: [Ingress], ingress: [{{{rule}}}]");
+        object("GlobalNetworkPolicy", name, &spec)
+    };
+    let forwarding =
+        "selector: has(host), applyOnForward: true, types: [Ingress], ingress: [{action: Allow}]";
+    let objects = [
+        object(
+            "GlobalNetworkSet",
+            r#"hidden, annotations: {projectcalico.org/metadata: '{"labels":{"a":"b"}}'}"#,
+            "",
+        ),
+        object("GlobalNetworkSet", "plain, labels: {a: b}", ""),
+        object("Tier", "late", ""),
+        object("NetworkPolicy", "typeless", ""),
+        object(
+            "HostEndpoint",
+            "n1, labels: {host: a}",
+            "node: n1, interfaceName: '*', profiles: [projectcalico-default-allow]",
+        ),
+        object("GlobalNetworkPolicy", "forward", forwarding),
+        object("GlobalNetworkPolicy", "ping", "selector: has(host), types: [Egress]"),
+        object(
+            "GlobalNetworkPolicy",
+            "pods",
+            "selector: all(), namespaceSelector: '!has(a)', order: 9, types: [Ingress]",
+        ),
+        policy("web", 1, "action: Allow"),
+        policy("web-deny", 1, "action: Deny"),
+        policy("except", 2, "action: Allow, source: {selector: has(a), notSelector: has(b)}"),
+        policy("service", 3, "action: Allow, source: {services: {name: db}}"),
+        policy("accounts", 4, "action: Deny, source: {serviceAccounts: {selector: all()}}"),
+    ];
+    let said = with_folder(&objects.concat()).tartan(VERBS[2]).stderr;
+    let named = |subject: &str| {
+        let lines = said.lines().filter(|line| line.contains(subject));
+        let mut names: Vec<&str> =
+            lines.filter_map(|line| line.split(": ").nth(1)?.split(' ').nth(1)).collect();
+        names.sort_unstable();
+        names.join(" ")
+    };
+    assert_eq!(named("to match Felix"), "default/typeless except hidden late ping pods web-deny", "{said}");
+    assert_eq!(named("allows more than Felix"), "accounts forward service", "{said}");
+}
+
+#[test]
+fn warnings_about_felix_change_neither_the_exit_code_nor_the_output() {
+    let agent = with_folder("{apiVersion: projectcalico.org/v3, kind: Tier, metadata: {name: late}}");
+    let ran = agent.tartan(&["policy", "lint", "-f", "in", "-o", "json"]);
+    assert_eq!((ran.code, ran.stdout.trim()), (0, "[]"));
+    assert!(ran.stderr.contains("Tier late"), "{}", ran.stderr);
+}

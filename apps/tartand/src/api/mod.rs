@@ -183,7 +183,7 @@ impl SocketApi {
                 self.ask_with_members(Needs::STATUS, |view, members| Ok(view.connectivity(results, members)))
             }
             Request::Apply { objects } => Ok(ok(&self.apply(objects)?)),
-            Request::Get { kind, name } => Ok(ok(&self.cluster.get(kind, name.as_deref())?)),
+            Request::Get { kind, name } => Ok(ok(&self.get(kind, name.as_deref())?)),
             Request::Delete { kind, name } => Ok(ok(&self.delete(kind, name)?)),
             Request::Wait => self.wait_for_all().map(|_| ok(&())),
             Request::Confirm => Ok(ok(&self.wait_for_all()?)),
@@ -239,6 +239,24 @@ impl SocketApi {
         answer: impl FnOnce(&View<'_>) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         self.inbox.ask(needs, REQUEST_TIMEOUT, answer)?
+    }
+
+    /// Returns stored objects. A Calico policy without `types` gets the directions that it has in this cluster.
+    fn get(&self, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
+        let mut objects = self.cluster.get(kind, name)?;
+        let mut setting = None;
+        for object in &mut objects {
+            let Object::Policy(object) = object else { continue };
+            let Some(spec) = object.calico_policy().filter(|spec| spec.types.is_empty()) else { continue };
+            let missing_types = match setting {
+                Some(known) => known,
+                None => self
+                    .answer(Needs::NOTHING, |view| Ok(view.state.world().networks.missing_policy_types()))?,
+            };
+            setting = Some(missing_types);
+            object.set_types(spec.directions(missing_types));
+        }
+        Ok(objects)
     }
 
     fn ask<T: Serialize + Send + 'static>(

@@ -131,6 +131,13 @@ fn network_warnings(world: &World, out: &mut Conditions) {
         );
         out.add(Code::EgressToNodeNotJudged, message);
     }
+    if let Some(policies) = query::policies_without_types(world) {
+        let message = format!(
+            "these policies have no types, so Calico would isolate both ingress and egress, but Tartan isolates only one: \
+             {policies}; add types, or set spec.missingPolicyTypes of every network to `both` or `fromRules`"
+        );
+        out.add(Code::PolicyTypesMissing, message);
+    }
     for (pool, nodes) in query::pools_shared_with_calico(world) {
         let message = format!(
             "IPPool {pool} also selects nodes that still run Calico ({nodes}), so two pods can get the same address; \

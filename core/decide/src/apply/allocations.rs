@@ -30,10 +30,10 @@ pub(super) fn set_owner(
     scopes.insert(Scope::Network(network.clone()));
     // The owner of a block has addresses of its own in it, and only the owner's pods are accepted there.
     world.policy.invalidate_addresses();
+    // The failsafe rules list the addresses of all nodes' probes.
+    invalidate_local_hosts(world);
     for id in owners() {
-        if id == local {
-            invalidate_local_hosts(world);
-        } else if let Some(node) = world.peers.get(&id) {
+        if let Some(node) = world.peers.get(&id) {
             world.policy.invalidate_hosts(node.name.as_str());
         }
     }

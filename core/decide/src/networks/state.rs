@@ -8,7 +8,7 @@ use tartan_model::{Authentication, Cidr, Encryption, IfName, InterfaceAddress, N
 use tartan_objects::calico::{
     GLOBAL, IpReservation, IpamConfiguration, IpamConfigurationSpec, ReservedRange,
 };
-use tartan_objects::network::{Bgp, EgressToNode, ExtendedSettings, Network};
+use tartan_objects::network::{Bgp, EgressToNode, ExtendedSettings, MissingPolicyTypes, Network};
 
 use crate::maps::put;
 use crate::networks::conflict::{conflict_between, internal_conflict, underlay_conflict};
@@ -147,6 +147,19 @@ impl Networks {
     /// Returns true if any network enforces rules about HTTP requests through proxies.
     pub(crate) fn has_service_mesh(&self) -> bool {
         self.iter().any(|network| network.service_mesh)
+    }
+
+    /// Returns the directions of stored Calico policies without `types`. All networks share the policies, so a new network
+    /// must not change their meaning for an existing one. Host endpoints follow the networks without policy if there are no
+    /// others.
+    pub fn missing_policy_types(&self) -> MissingPolicyTypes {
+        let has_policy = self.iter().any(|network| network.policy);
+        let mut deciding = self.iter().filter(|network| network.policy || !has_policy);
+        if deciding.all(|network| network.missing_policy_types == Some(MissingPolicyTypes::Both)) {
+            MissingPolicyTypes::Both
+        } else {
+            MissingPolicyTypes::FromRules
+        }
     }
 
     /// Returns true for the one network to which IPPools, IPReservations and the IPAMConfiguration apply.

@@ -4,11 +4,11 @@
 //! the corrected policy, and no administrator could log in to repair it.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use tartan_dataplane::policy::{Direction, FailsafeRule};
 use tartan_model::{Cidr, Encryption, Family, Node, NodeName, ObjectName, ProtocolNumber};
 use tartan_objects::calico::{FailsafePort, FelixSpec};
-use tartan_objects::network::Network;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_policy::explain::Flow;
 
@@ -51,8 +51,55 @@ const DEFAULT_OUTBOUND: [(u8, u16); 9] = [
     (TCP, 6667),
 ];
 
-/// Returns a node's failsafe rules, which cover the cluster's own traffic and the failsafe ports. The rules do not
+/// Returns the rules that this node installs: its [`node_rules`], and ICMP with the [`probe_addresses`]. The rules do not
 /// overlap.
+pub(crate) fn local_rules(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Vec<FailsafeRule> {
+    let mut rules = node_rules(policy, inputs, inputs.local.name());
+    let mut for_probes = Vec::new();
+    for address in probe_addresses(inputs) {
+        for direction in Direction::ALL {
+            let rule =
+                FailsafeRule { direction, peers: Cidr::host(address), protocol: icmp(address), port: None };
+            if !rules.iter().any(|other| other.covers(&rule)) {
+                for_probes.push(rule);
+            }
+        }
+    }
+    rules.extend(for_probes);
+    rules
+}
+
+/// Returns the nodes' own addresses in the pod ranges, between which agents send their path probes.
+pub(crate) fn probe_addresses(inputs: PolicyInputs<'_>) -> BTreeSet<IpAddr> {
+    let mut addresses = BTreeSet::new();
+    for (_, block, node) in inputs.ipam.blocks() {
+        if tartan_ipam::is_small(block) {
+            addresses.extend(inputs.ipam.single_addresses(node));
+        } else {
+            addresses.insert(tartan_ipam::own_address(block));
+        }
+    }
+    addresses
+}
+
+/// Returns the other end of an ICMP flow, which is allowed if that address is one of the [`probe_addresses`].
+pub(crate) fn icmp_peer(direction: Direction, flow: &Flow) -> Option<IpAddr> {
+    let peer = peer(direction, flow);
+    (flow.protocol == icmp(peer)).then_some(peer)
+}
+
+fn icmp(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 1 } else { 58 }
+}
+
+fn peer(direction: Direction, flow: &Flow) -> IpAddr {
+    match direction {
+        Direction::Ingress => flow.client,
+        Direction::Egress => flow.server,
+    }
+}
+
+/// Returns a node's failsafe rules for the cluster's own ports and the failsafe ports. The rules do not overlap.
 pub(crate) fn node_rules(
     policy: &PolicyState,
     inputs: PolicyInputs<'_>,
@@ -85,11 +132,6 @@ pub(crate) fn node_rules_with_ports(
             })
         });
         all.extend(from_anywhere);
-        // Allow ICMP from and to the pod ranges, because path probes use the nodes' own addresses in those ranges.
-        all.extend(inputs.networks.iter().flat_map(Network::ranges).map(|range| {
-            let protocol = if range.family() == Family::Ipv4 { 1 } else { 58 };
-            FailsafeRule { direction, peers: range, protocol, port: None }
-        }));
         all.extend(configured_rules(policy, name, direction));
     }
     for server in inputs.local.store_servers() {
@@ -176,10 +218,7 @@ fn configured_ports(spec: &FelixSpec, direction: Direction) -> Option<&Vec<Fails
 /// Returns true if a failsafe rule matches the flow. `direction` is ingress for the server's node, and egress for the
 /// client's node.
 pub(crate) fn allows(rules: &[FailsafeRule], direction: Direction, flow: &Flow) -> bool {
-    let peer = match direction {
-        Direction::Ingress => flow.client,
-        Direction::Egress => flow.server,
-    };
+    let peer = peer(direction, flow);
     rules.iter().any(|rule| {
         rule.direction == direction
             && rule.protocol == flow.protocol

@@ -290,6 +290,7 @@ impl PolicyState {
 
     /// Passes every interface to the compiler, after a network has changed.
     pub(crate) fn update_all(&mut self, inputs: PolicyInputs<'_>) -> BTreeSet<Scope> {
+        self.rulebook.set_missing_types(inputs.networks.missing_policy_types());
         let segments = inputs.networks.iter().filter(|network| network.is_segment());
         self.rulebook.set_segment(segments.flat_map(Network::ranges).collect());
         let enforcing = inputs.networks.iter().filter(|network| network.policy);
@@ -409,7 +410,7 @@ impl PolicyState {
         let (links, without_link) = host_links::local_links(self, inputs);
         let failsafe = match links.is_empty() {
             true => Vec::new(),
-            false => failsafe::node_rules(self, inputs, inputs.local.name()),
+            false => failsafe::local_rules(self, inputs),
         };
         self.are_warnings_stale |= self.hosts.set_without_link(without_link);
         let (had_local, mut scopes) = (self.hosts.has_local(), self.hosts.scopes());

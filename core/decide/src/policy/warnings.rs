@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use tartan_model::{Attachment, Encryption, Endpoint, Feature, KNOWN_KINDS, Names, Node};
+use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_policy::PolicyWarning;
 
@@ -40,6 +41,19 @@ pub(super) fn compute(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Vec<Con
 /// Returns the stored warnings, or none until the agent has synced with the store and found its uplink.
 pub(crate) fn current(world: &World) -> &[Condition] {
     if world.local.is_ready() { world.policy.warnings() } else { &[] }
+}
+
+/// Returns the stored Calico policies that isolate fewer directions than in Felix, unless all networks ask for that.
+pub fn policies_without_types(world: &World) -> Option<Names> {
+    let is_intended = world.networks.iter().all(|network| {
+        network.missing_policy_types == Some(MissingPolicyTypes::FromRules)
+            || !network.policy && !world.policy.hosts().has_local()
+    });
+    if is_intended || world.networks.missing_policy_types() == MissingPolicyTypes::Both {
+        return None;
+    }
+    let policies = world.policy.rulebook().policies_without_types();
+    (!policies.is_empty()).then(|| Names::of(policies))
 }
 
 /// Returns a warning if policies exist but no network or local host endpoint enforces them.

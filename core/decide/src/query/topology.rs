@@ -1,6 +1,6 @@
 //! Locates addresses in the cluster, to determine which policies apply to a connection between two of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_dataplane::policy::{Direction, FailsafeRule, Stage};
@@ -117,6 +117,7 @@ pub(crate) struct TopologySnapshot {
     pods: BTreeMap<IpAddr, (NodeId, bool)>,
     nodes: BTreeMap<IpAddr, NodeId>,
     failsafe_rules: BTreeMap<NodeId, Vec<FailsafeRule>>,
+    probe_addresses: BTreeSet<IpAddr>,
     /// Each node's underlay address by family, which masqueraded connections use as their source.
     underlay: BTreeMap<(NodeId, Family), IpAddr>,
     egress: EgressRules,
@@ -141,7 +142,10 @@ impl Topology for TopologySnapshot {
     }
 
     fn is_failsafe(&self, node: NodeId, direction: Direction, flow: &Flow) -> bool {
-        self.failsafe_rules.get(&node).is_some_and(|rules| failsafe::allows(rules, direction, flow))
+        let Some(rules) = self.failsafe_rules.get(&node) else { return false };
+        let is_probe =
+            failsafe::icmp_peer(direction, flow).is_some_and(|peer| self.probe_addresses.contains(&peer));
+        is_probe || failsafe::allows(rules, direction, flow)
     }
 
     fn has_forwarding_policies(&self) -> bool {
@@ -170,13 +174,11 @@ impl Topology for World {
         let node = (!self.policy.hosts().all().is_empty())
             .then(|| self.peers.with_local(&self.local).find(|other| other.id == node))
             .flatten();
-        node.is_some_and(|node| {
-            failsafe::allows(
-                &failsafe::node_rules(&self.policy, self.policy_inputs(), &node.name),
-                direction,
-                flow,
-            )
-        })
+        let Some(node) = node else { return false };
+        let inputs = self.policy_inputs();
+        let is_probe = failsafe::icmp_peer(direction, flow)
+            .is_some_and(|peer| failsafe::probe_addresses(inputs).contains(&peer));
+        is_probe || failsafe::allows(&failsafe::node_rules(&self.policy, inputs, &node.name), direction, flow)
     }
 
     fn has_forwarding_policies(&self) -> bool {
@@ -232,6 +234,7 @@ pub(crate) fn snapshot(world: &World) -> TopologySnapshot {
         pods: pods.collect(),
         nodes,
         failsafe_rules,
+        probe_addresses: failsafe::probe_addresses(world.policy_inputs()),
         underlay,
         egress,
         has_forwarding_policies,

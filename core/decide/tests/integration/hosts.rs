@@ -126,6 +126,28 @@ fn warns_about_older_nodes_that_lack_protections() {
 }
 
 #[test]
+fn icmp_is_open_only_between_the_addresses_of_probes() {
+    let mut world = cluster([object("HostEndpoint", "every", "node: n1, interfaceName: '*'")]);
+    let network = world.networks.iter().next().unwrap().name.clone();
+    let block = "10.10.77.0/24".parse().unwrap();
+    let icmp = |world: &World| -> Vec<String> {
+        failsafe_rules(world).into_iter().filter(|rule| rule.ends_with("protocol 1")).collect()
+    };
+    let before = icmp(&world);
+    apply_batch(&mut world, [Update::Node(id(3), Some(node(3, &[4])))]);
+    apply_batch(&mut world, [Update::Block(network.clone(), block, Some(id(3)))]);
+    let mut added = icmp(&world);
+    assert!(added.iter().all(|rule| rule.contains("/32")), "{added:#?}");
+    added.retain(|rule| !before.contains(rule));
+    assert_eq!(
+        added,
+        ["policy open from 10.10.77.0/32 protocol 1", "policy open to 10.10.77.0/32 protocol 1"]
+    );
+    apply_batch(&mut world, [Update::Block(network, block, None)]);
+    assert_eq!(icmp(&world), before);
+}
+
+#[test]
 fn failsafe_rules_keep_cluster_traffic_open() {
     let mut world = cluster([object("HostEndpoint", "every", "node: n1, interfaceName: '*'")]);
     let has = |world: &World, text: &str| failsafe_rules(world).contains(&format!("policy open {text}"));
@@ -134,11 +156,10 @@ fn failsafe_rules_keep_cluster_traffic_open() {
     for text in [
         "from 0.0.0.0/0 protocol 6 port 22",
         "to ::/0 protocol 17 port 53",
-        // Gossip between agents, the sleeve (the agent's UDP tunnel), VXLAN, and ICMP probes.
+        // Gossip between agents, the sleeve (the agent's UDP tunnel), and VXLAN.
         "from 0.0.0.0/0 protocol 6 port 8474",
         "to 0.0.0.0/0 protocol 17 port 8473",
         "from 0.0.0.0/0 protocol 17 port 8472",
-        "from 10.10.0.0/16 protocol 1",
     ] {
         assert!(has(&world, text), "{text}: {:#?}", failsafe_rules(&world));
     }

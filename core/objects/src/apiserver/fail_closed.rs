@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::read;
 use crate::admin_policy::AdminPolicySpec;
-use crate::calico::CalicoRule;
+use crate::calico::{CalicoRule, METADATA_ANNOTATION};
 use crate::cluster_policy::ClusterPolicySpec;
 use crate::erased;
 use crate::istio::AuthorizationRule;
@@ -16,19 +16,24 @@ use crate::policy::Direction;
 const LISTS: [(&str, Direction); 2] = [("ingress", Direction::Ingress), ("egress", Direction::Egress)];
 
 /// Returns a fail-closed replacement for an object with a rule that cannot be parsed. In Calico's kinds, such a `Deny`
-/// or `Pass` rule is replaced by one that denies everything, and such an `Allow` or `Log` rule is dropped.
+/// or `Pass` rule is replaced by one that denies everything, and such an `Allow` or `Log` rule by one that matches
+/// nothing.
 ///
 /// Returns `None` if another part, such as the selector, cannot be parsed, because the affected endpoints are then
 /// unknown.
 pub fn fail_closed_object(kind: PolicyObjectKind, value: &Value) -> Option<PolicyObject> {
     let mut value = value.clone();
+    // The annotation may be the invalid part, and a policy's labels affect no verdict.
+    if let Some(annotations) = value.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+        annotations.remove(METADATA_ANNOTATION);
+    }
     let spec = value.get_mut("spec")?;
     match kind {
         PolicyObjectKind::CalicoNetworkPolicy
         | PolicyObjectKind::GlobalNetworkPolicy
         | PolicyObjectKind::StagedNetworkPolicy
         | PolicyObjectKind::StagedGlobalNetworkPolicy
-        | PolicyObjectKind::Profile => close_calico_rules(spec, kind != PolicyObjectKind::Profile),
+        | PolicyObjectKind::Profile => close_calico_rules(spec),
         PolicyObjectKind::ClusterNetworkPolicy => {
             close_cluster_rules::<ClusterPolicySpec>(spec, &json!({"tier": "Admin"}))
         }
@@ -44,34 +49,19 @@ pub fn fail_closed_object(kind: PolicyObjectKind, value: &Value) -> Option<Polic
     }
 }
 
-fn close_calico_rules(spec: &mut Value, has_types: bool) {
-    let has = |key: &str| spec.get(key).and_then(Value::as_array).is_some_and(|list| !list.is_empty());
-    if has_types && !has("types") {
-        // Set `types` explicitly, because dropping rules could change the directions that the policy applies to by
-        // default.
-        let types = match (has("ingress"), has("egress")) {
-            (false, true) => json!(["Egress"]),
-            (true, true) => json!(["Ingress", "Egress"]),
-            _ => json!(["Ingress"]),
-        };
-        if let Some(spec) = spec.as_object_mut() {
-            spec.insert("types".into(), types);
-        }
-    }
+/// Replaces each unparsable rule. Dropping one could change the directions of a policy without `types`.
+fn close_calico_rules(spec: &mut Value) {
     for (key, direction) in LISTS {
-        let is_understood = |rule: &Value| {
-            let rule: Result<CalicoRule, _> = erased::read(rule);
-            rule.is_ok_and(|rule| rule.mistake(direction).is_none())
-        };
-        let Some(rules) = spec.get_mut(key).and_then(Value::as_array_mut) else { continue };
-        rules.retain_mut(|rule| {
-            let action = rule.get("action").and_then(Value::as_str);
-            let is_dropped = matches!(action, Some("Allow" | "Log"));
-            if !is_understood(rule) && !is_dropped {
-                *rule = json!({"action": "Deny"});
+        for rule in spec.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten() {
+            let parsed: Result<CalicoRule, _> = erased::read(&*rule);
+            if parsed.is_ok_and(|rule| rule.mistake(direction).is_none()) {
+                continue;
             }
-            is_understood(rule)
-        });
+            *rule = match rule.get("action").and_then(Value::as_str) {
+                Some("Allow" | "Log") => json!({"action": "Allow", "source": {"selector": "!all()"}}),
+                _ => json!({"action": "Deny"}),
+            };
+        }
     }
 }
 
@@ -120,11 +110,11 @@ mod tests {
             }
         };
         let spec = policy(json!({"ingress": rules})).unwrap();
-        let actions: Vec<RuleAction> = spec.ingress.iter().map(|rule| rule.action).collect();
-        assert_eq!(actions, [RuleAction::Deny, RuleAction::Allow, RuleAction::Deny]);
-        assert!(spec.ingress[0].source.nets.is_empty() && spec.ingress[0].protocol.is_none());
+        let nothing = json!({"action": "Allow", "source": {"selector": "!all()"}});
+        let deny = json!({"action": "Deny"});
+        assert_eq!(json!(spec.ingress), json!([nothing, deny, nothing, {"action": "Allow"}, deny]));
         let spec = policy(json!({"egress": [rule("Allow")]})).unwrap();
-        assert_eq!((spec.types, spec.egress.len()), (vec![Direction::Egress], 0), "it still isolates");
+        assert_eq!(spec.types, [Direction::Egress], "it still isolates");
         assert_eq!(policy(json!({"selector": "app ~ 'web'", "ingress": []})), None);
     }
 

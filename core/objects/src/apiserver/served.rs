@@ -4,12 +4,12 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tartan_model::{NameError, PodName};
 
-use crate::calico::{Checked, refusal};
+use crate::calico::{Checked, METADATA_ANNOTATION, STORED_VERSION, StoredMetadata, refusal};
 use crate::core_v1::PodObject;
 use crate::erased;
 use crate::label::MAX_LABELS;
 use crate::network::{ClusterNetwork, Spec};
-use crate::object::{Object, ObjectKind, ObjectReader, reason};
+use crate::object::{Object, ObjectKind, ObjectReader, PolicyObject, reason};
 use crate::policy::NetworkPolicy;
 
 /// Parses an object of the given kind.
@@ -23,8 +23,24 @@ pub fn read(kind: ObjectKind, value: Value) -> Result<Object, String> {
     let value = completed(kind, value)?;
     match kind {
         ObjectKind::ClusterNetwork => network(value).map(Object::ClusterNetwork),
+        ObjectKind::Policy(kind) => {
+            let written_name = written_name(&value);
+            let mut object = PolicyObject::read(kind, &Served(value))?;
+            // Agents remove the prefix from a stored name, unless the user wrote that prefix.
+            let name = object.name().name;
+            if name.as_str().starts_with("default.") && written_name.as_deref() == Some(name.as_str()) {
+                object.set_stored_name(name);
+            }
+            Ok(Object::Policy(object))
+        }
         _ => Object::read(kind, &Served(value)),
     }
+}
+
+/// Returns the name that the user gave a policy, if Calico has recorded it.
+fn written_name(object: &Value) -> Option<String> {
+    let json = object.pointer("/metadata/annotations")?.get(METADATA_ANNOTATION)?.as_str()?;
+    StoredMetadata::parse(json).ok()?.name
 }
 
 /// An object as an API server returns it.
@@ -55,7 +71,9 @@ pub fn read_pod(value: Value) -> Result<(PodName, PodObject), String> {
 /// Adds `apiVersion` and `kind`, which list items lack, and drops labels beyond [`MAX_LABELS`].
 fn completed(kind: ObjectKind, mut value: Value) -> Result<Value, String> {
     let Some(object) = value.as_object_mut() else { return Err("expected a JSON object".into()) };
-    object.insert("apiVersion".into(), kind.api_version().into());
+    if object.get("apiVersion").and_then(Value::as_str) != Some(STORED_VERSION) {
+        object.insert("apiVersion".into(), kind.api_version().into());
+    }
     object.insert("kind".into(), kind.name().into());
     if let Some(labels) = object.get_mut("metadata").and_then(|it| it.get_mut("labels")) {
         shorten(labels);

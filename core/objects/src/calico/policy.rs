@@ -6,9 +6,10 @@ use tartan_model::{Name, Order};
 
 use super::check::{Checked, Mistake};
 use super::rule::{family_conflict_in_rules, mistake_in_rules};
-use super::{CalicoRule, NamespacedResource, ObjectSelector, Resource, kind};
+use super::{CalicoRule, NamespacedResource, ObjectSelector, PolicyVersion, Resource, kind};
 use crate::label::LabelSelector;
 use crate::meta::nullable;
+use crate::network::MissingPolicyTypes;
 use crate::policy::{Direction, EgressRule, IngressRule, PolicyError, PolicySpec, WrittenSpec};
 use crate::written::{Ignored, OrEmpty, unless_empty};
 
@@ -19,13 +20,13 @@ kind!(StagedGlobalNetworkPolicyKind { StagedGlobalNetworkPolicy });
 kind!(StagedKubernetesNetworkPolicyKind { StagedKubernetesNetworkPolicy });
 
 /// Calico's NetworkPolicy, which applies to pods in one namespace.
-pub type CalicoNetworkPolicy = NamespacedResource<CalicoNetworkPolicyKind, CalicoPolicySpec>;
+pub type CalicoNetworkPolicy = NamespacedResource<CalicoNetworkPolicyKind, CalicoPolicySpec, PolicyVersion>;
 /// Calico's cluster-wide policy, which applies to pods in all namespaces and to host endpoints.
-pub type GlobalNetworkPolicy = Resource<GlobalNetworkPolicyKind, CalicoPolicySpec>;
+pub type GlobalNetworkPolicy = Resource<GlobalNetworkPolicyKind, CalicoPolicySpec, PolicyVersion>;
 /// A Calico NetworkPolicy that is previewed but not enforced.
-pub type StagedNetworkPolicy = NamespacedResource<StagedNetworkPolicyKind, CalicoPolicySpec>;
+pub type StagedNetworkPolicy = NamespacedResource<StagedNetworkPolicyKind, CalicoPolicySpec, PolicyVersion>;
 /// A GlobalNetworkPolicy that is previewed but not enforced.
-pub type StagedGlobalNetworkPolicy = Resource<StagedGlobalNetworkPolicyKind, CalicoPolicySpec>;
+pub type StagedGlobalNetworkPolicy = Resource<StagedGlobalNetworkPolicyKind, CalicoPolicySpec, PolicyVersion>;
 /// A Kubernetes NetworkPolicy that is previewed but not enforced.
 pub type StagedKubernetesNetworkPolicy =
     NamespacedResource<StagedKubernetesNetworkPolicyKind, StagedKubernetesSpec>;
@@ -51,7 +52,8 @@ pub struct CalicoPolicySpec {
     /// `applyOnForward` are only valid in global policies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace_selector: Option<ObjectSelector>,
-    /// The directions that the policy applies to.
+    /// The directions that the policy applies to. Empty only in the stored form: see [`CalicoPolicySpec::directions`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub types: Vec<Direction>,
     /// Rules for connections to the selected endpoints.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -133,10 +135,6 @@ struct WrittenPolicy {
 impl From<WrittenPolicy> for CalicoPolicySpec {
     fn from(written: WrittenPolicy) -> CalicoPolicySpec {
         let WrittenPolicy { mut types, ingress, egress, .. } = written;
-        if types.is_empty() {
-            types.extend((egress.is_empty() || !ingress.is_empty()).then_some(Direction::Ingress));
-            types.extend((!egress.is_empty()).then_some(Direction::Egress));
-        }
         types.sort_unstable();
         types.dedup();
         CalicoPolicySpec {
@@ -159,7 +157,7 @@ impl From<WrittenPolicy> for CalicoPolicySpec {
 impl Default for CalicoPolicySpec {
     /// Returns the empty spec, which applies to the ingress traffic of all endpoints and has no rules.
     fn default() -> CalicoPolicySpec {
-        WrittenPolicy::default().into()
+        WrittenPolicy { types: vec![Direction::Ingress], ..WrittenPolicy::default() }.into()
     }
 }
 
@@ -184,6 +182,33 @@ impl TryFrom<WrittenStaged> for StagedKubernetesSpec {
 }
 
 impl CalicoPolicySpec {
+    /// Returns the directions that the policy applies to. `missing` decides for a stored policy without `types`.
+    pub fn directions(&self, missing: MissingPolicyTypes) -> Vec<Direction> {
+        if !self.types.is_empty() {
+            return self.types.clone();
+        }
+        match missing {
+            MissingPolicyTypes::Both => vec![Direction::Ingress, Direction::Egress],
+            MissingPolicyTypes::FromRules => self.types_from_rules(),
+        }
+    }
+
+    /// Returns the `types` that `calicoctl` fills in: the directions that have rules, or else ingress.
+    pub fn types_from_rules(&self) -> Vec<Direction> {
+        if self.egress.is_empty() {
+            vec![Direction::Ingress]
+        } else if self.ingress.is_empty() {
+            vec![Direction::Egress]
+        } else {
+            vec![Direction::Ingress, Direction::Egress]
+        }
+    }
+
+    /// Returns true if the policy's directions depend on the network's `missingPolicyTypes`.
+    pub fn depends_on_missing_types(&self) -> bool {
+        self.directions(MissingPolicyTypes::Both) != self.directions(MissingPolicyTypes::FromRules)
+    }
+
     fn mistake(&self, is_global: bool, is_staged: bool) -> Mistake {
         let global_keys = [
             ("namespaceSelector", self.namespace_selector.is_some()),
@@ -207,7 +232,8 @@ impl CalicoPolicySpec {
             ("stagedAction", "only staged policies have this key")
         } else if self.do_not_track && self.pre_dnat {
             ("preDNAT", "set either doNotTrack or preDNAT, not both")
-        } else if self.pre_dnat && self.types.contains(&Direction::Egress) {
+        } else if self.pre_dnat && self.directions(MissingPolicyTypes::FromRules).contains(&Direction::Egress)
+        {
             ("preDNAT", "preDNAT applies only to ingress: remove Egress")
         } else if is_early && !self.apply_on_forward {
             let key = if self.pre_dnat { "preDNAT" } else { "doNotTrack" };

@@ -14,7 +14,7 @@ pub type Tier = Resource<TierKind, TierSpec>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct TierSpec {
-    /// The tier's position in the evaluation order. Lower values come first.
+    /// The tier's position in the evaluation order. Lower values come first. See [`TierSpec::effective_order`].
     pub order: Order,
     /// The action if a policy in the tier selects the endpoint, but no rule decides the connection: `Deny`, or `Pass`
     /// to the next tier.
@@ -27,10 +27,20 @@ impl Default for TierSpec {
     }
 }
 
+impl TierSpec {
+    /// Returns the tier's order. Calico gives a tier without one the order of the tier `default` (calico,
+    /// `DefaultTierFields`).
+    pub fn effective_order(&self) -> Order {
+        if self.order == Order::LAST { Order::from(f64::from(DEFAULT_ORDER)) } else { self.order }
+    }
+}
+
+const DEFAULT_ORDER: u32 = 1_000_000;
+
 /// The order and default action of the built-in tiers.
 const BUILT_IN: [(&str, u32, RuleAction); 3] = [
     ("kube-admin", 1_000, RuleAction::Pass),
-    ("default", 1_000_000, RuleAction::Deny),
+    ("default", DEFAULT_ORDER, RuleAction::Deny),
     ("kube-baseline", 10_000_000, RuleAction::Pass),
 ];
 
@@ -38,9 +48,7 @@ impl Checked for Tier {
     fn mistake_in_file(&self) -> Mistake {
         let (name, order, action) =
             BUILT_IN.into_iter().find(|(name, ..)| *name == self.metadata.name.as_str())?;
-        // Calico before 3.29 exports the tier `default` without an order.
-        let has_order = self.spec.order == Order::from(f64::from(order))
-            || name == "default" && self.spec.order == Order::LAST;
+        let has_order = self.spec.effective_order() == Order::from(f64::from(order));
         let key = if has_order { "defaultAction" } else { "order" };
         let reason = format!(
             "the built-in tier {name} must have order {order} and defaultAction {action:?}; create another tier"

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use tartan_model::{Authentication, Cidr, Encryption, Feature, Path};
 
-use super::{EgressToNode, FastPath, Network, NodeSourceAddress, Spec};
+use super::{EgressToNode, FastPath, MissingPolicyTypes, Network, NodeSourceAddress, Spec};
 
 /// The settings that were taken out of a ClusterNetwork. Each field has its own key in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -104,6 +104,7 @@ newer_settings! {
     lookup_grace_seconds: u32 = Feature::DnsNames,
     authentication: Authentication = Feature::NodeKeys,
     wireguard_fallback: bool = Feature::WireGuard,
+    missing_policy_types: MissingPolicyTypes = Feature::MissingPolicyTypes,
 }
 
 /// Returns the paths for agents that lack WireGuard. With encryption, every agent can use the sleeve.

@@ -118,12 +118,21 @@ macro_rules! object_kinds {
                 match self { $(PolicyObject::$policy(object) => &object.metadata.labels,)* }
             }
 
+            /// Returns the name of a policy in Calico's CRDs, if it was recorded.
+            pub fn stored_name(&self) -> Option<&tartan_model::Name> {
+                match self { $(PolicyObject::$policy(object) => object.metadata.annotations.stored_name.as_ref(),)* }
+            }
+
+            pub fn set_stored_name(&mut self, name: tartan_model::Name) {
+                match self { $(PolicyObject::$policy(object) => object.metadata.annotations.stored_name = Some(name),)* }
+            }
+
             /// Changes the object's name, and keeps its namespace.
             pub fn rename(&mut self, name: tartan_model::Name) {
                 match self { $(PolicyObject::$policy(object) => object.metadata.name = name,)* }
             }
 
-            pub(super) fn read<R: super::ObjectReader>(
+            pub(crate) fn read<R: super::ObjectReader>(
                 kind: PolicyObjectKind,
                 from: &R,
             ) -> Result<PolicyObject, R::Error> {

@@ -22,7 +22,7 @@ fn refused_spec(spec: &str) -> String {
 
 #[test]
 fn unknown_and_duplicate_keys_are_rejected() {
-    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, authentication, wireguardFallback, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds");
+    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, authentication, wireguardFallback, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds, missingPolicyTypes");
     assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of vni, port, driver");
     assert_snapshot!(refused_spec("  preset: flannel\n  preset: flannel"), @"net.yaml:6:3: duplicate mapping key: preset");
 }
@@ -161,6 +161,7 @@ spec:
                 fast_path: None,
                 flow_log: None,
                 node_source_address: None,
+                missing_policy_types: None,
                 services: None,
                 service_ranges: None,
                 trusted_resolvers: None,
@@ -376,6 +377,7 @@ fn any_spec() -> impl Strategy<Value = Spec> {
             fast_path: None,
             flow_log: None,
             node_source_address: None,
+            missing_policy_types: None,
             services: None,
             service_ranges: None,
             trusted_resolvers: None,
@@ -408,4 +410,20 @@ proptest! {
         }
         let _ = parse("net.yaml", &format!("{HEAD}spec: {text}"));
     }
+}
+
+#[test]
+fn only_a_network_that_begins_to_enforce_policies_records_missing_policy_types() {
+    let network = |spec: &str| -> ClusterNetwork {
+        let head = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}";
+        tartan_objects::object::from_yaml(&format!("{head}\nspec: {{{spec}}}")).unwrap()
+    };
+    let recorded = |stored: Option<&str>| {
+        let mut applied = network("preset: canal");
+        applied.record_defaults(stored.map(network).as_ref());
+        serde_json::json!(applied.spec.missing_policy_types)
+    };
+    assert_eq!([recorded(None), recorded(Some("preset: flannel"))], ["both", "both"]);
+    assert_eq!(recorded(Some("preset: canal, missingPolicyTypes: fromRules")), "fromRules");
+    assert!(recorded(Some("preset: canal")).is_null());
 }

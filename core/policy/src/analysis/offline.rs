@@ -12,9 +12,11 @@ use tartan_objects::endpoint::{automatic_host_labels, built_in_node_labels, vali
 use tartan_objects::istio::has_proxy;
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::meta::{ObjectMeta, Source};
+use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::object::{Object, PolicyObject};
 use thiserror::Error;
 
+use super::felix::{self, FelixWarning};
 use super::{EvaluatedEnds, Party, Survey};
 use crate::Selector;
 use crate::engine::DEFAULT_ALLOW;
@@ -38,6 +40,8 @@ pub struct OfflineCluster {
     sources: BTreeMap<PolicyId, Source>,
     /// The label keys that occur on any host endpoint.
     host_labels: BTreeSet<String>,
+    /// The interface of each host endpoint, by the endpoint's key.
+    host_interfaces: BTreeMap<String, Option<HostInterface>>,
     /// The pods' address ranges, as far as the manifests name them.
     pools: Vec<Cidr>,
 }
@@ -70,9 +74,17 @@ impl OfflineCluster {
             parties: Vec::new(),
             sources: BTreeMap::new(),
             host_labels: BTreeSet::new(),
+            host_interfaces: BTreeMap::new(),
             pools: pools_of(objects),
         };
         site.book.set_service_mesh(has_service_mesh(objects));
+        for object in objects {
+            if let Object::ClusterNetwork(network) = object
+                && network.spec.missing_policy_types == Some(MissingPolicyTypes::FromRules)
+            {
+                site.book.set_missing_types(MissingPolicyTypes::FromRules);
+            }
+        }
         let (mut pods, mut nodes) = (BTreeMap::new(), Nodes::default());
         for object in objects {
             match object {
@@ -131,6 +143,11 @@ impl OfflineCluster {
     pub fn survey<R>(&self, with: impl FnOnce(&Survey<'_, String>) -> R) -> R {
         let asked = |client: IpAddr, _: IpAddr| EvaluatedEnds::Both(client);
         with(&Survey { rulebook: &self.book, parties: &self.parties, evaluated_ends: &asked })
+    }
+
+    /// Returns the objects whose meaning differs from Felix, or differed in Tartan 0.3.0.
+    pub fn felix_warnings(&self) -> BTreeSet<FelixWarning> {
+        felix::warnings(&self.book, &self.host_interfaces)
     }
 
     /// Guesses whether a selector is meant for host endpoints: true if every label key that it uses occurs on a host
@@ -308,7 +325,9 @@ impl OfflineCluster {
         let endpoint = Endpoint { name: name.clone(), ..host_endpoint(spec, labels, node, false) };
         self.host_labels.extend(labels.keys().map(|label| label.as_str().to_owned()));
         // This key cannot collide with a pod's, because pod names contain no colon.
-        self.book.set_endpoint(&format!("host:{name}"), Some(endpoint));
+        let key = format!("host:{name}");
+        self.book.set_endpoint(&key, Some(endpoint));
+        self.host_interfaces.insert(key, spec.interface_name.clone());
     }
 
     /// Maps addresses to the host endpoint whose policies apply there. A host endpoint for one interface takes

@@ -236,6 +236,7 @@ fn policy_of(id: PolicyId, rules: Vec<Rule>) -> Policy {
     Policy {
         id,
         tier: Tier::missing(""),
+        stored_name: None,
         order: Order::LAST,
         selector: Selector::Global,
         stages: BTreeSet::from([Stage::Local]),

@@ -178,7 +178,7 @@ impl<K: Key> Engine<K> {
         let ids = self.index.matched_by(slot).filter_map(|id| self.policies_by_selector.get(id)).flatten();
         let applies = |policy: &&Policy| policy.stages.contains(&stage) && policy.rules(direction).is_some();
         let mut policies: Vec<&Policy> = ids.filter_map(|id| self.policies.get(id)).filter(applies).collect();
-        policies.sort_by(|a, b| (&a.tier, a.order, &a.id).cmp(&(&b.tier, b.order, &b.id)));
+        policies.sort_by(|a, b| a.cmp_position(b));
         policies
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde_json::json;
 use tartan_model::{Name, ObjectName, PolicyName, Stage, StageVerdict, Verdict};
 use tartan_objects::endpoint::valid_labels;
+use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::object::{Object, PolicyObject, PolicyObjectKind, parse};
 use tartan_objects::service::Backend;
 use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
@@ -187,7 +188,7 @@ fn pod_in_a_network_set_matches_the_labels_of_both() {
     assert_eq!(reaches("{selector: app == 'b'}"), (true, false, false));
     assert_eq!(reaches("{notSelector: app == 'b'}"), (false, true, true));
     assert_eq!(reaches("{notSelector: role == 'pods'}"), (false, false, true));
-    assert_eq!(reaches("{selector: role == 'pods', notSelector: app == 'b'}"), (false, true, false));
+    assert_eq!(reaches("{selector: role == 'pods', notSelector: app == 'b'}"), (true, true, false));
     assert_eq!(reaches("{selector: all()}"), (true, true, false));
 }
 
@@ -586,4 +587,80 @@ fn service_accounts_and_namespaces_select_pods() {
     assert_eq!(denied(&mut book, "serviceAccountSelector: has(works)"), [false, true]);
     assert_eq!(denied(&mut book, "namespaceSelector: has(trusted)"), [true, true]);
     assert_eq!(denied(&mut book, "namespaceSelector: '!has(trusted)'"), [false, false]);
+}
+
+/// Returns the YAML of an object as Calico stores it in Kubernetes.
+fn stored(text: &str) -> String {
+    text.replace("projectcalico.org/v3", "crd.projectcalico.org/v1")
+}
+
+#[test]
+fn selectors_match_the_labels_in_calicos_annotation() {
+    let metadata = r#"name: s, labels: {list: old}, annotations: {projectcalico.org/metadata: '{"labels":{"list":"blocked"}}'}"#;
+    let set = stored(&object("GlobalNetworkSet", metadata, "{nets: [192.0.2.0/24]}"));
+    let rules = "{action: Deny, source: {selector: list == 'blocked'}}, {action: Allow}";
+    let book = book(&(set.clone() + &ingress_policy("p", "all()", rules)));
+    assert!(!allows(&book, "192.0.2.1", "10.0.0.1", 80) && allows(&book, "203.0.113.1", "10.0.0.1", 80));
+    assert!(parse("test.yaml", &set.replace("}}'", "}'")).is_err(), "the labels are unknown");
+}
+
+#[test]
+fn a_stored_policy_without_types_isolates_both_directions_unless_set_otherwise() {
+    let policy = ingress_policy("p", "app == 'a'", "{action: Allow}");
+    let reaches_out = |book: &Book| allows(book, "10.0.0.1", "192.0.2.1", 80);
+    assert!(reaches_out(&book(&policy)));
+    // Stores keep objects as JSON.
+    let json = serde_json::to_string(&objects(&stored(&policy))[0]).unwrap();
+    let mut book = book(&json);
+    assert!(!reaches_out(&book) && allows(&book, "192.0.2.1", "10.0.0.1", 80));
+    book.set_missing_types(MissingPolicyTypes::FromRules);
+    book.settle();
+    assert!(reaches_out(&book));
+}
+
+#[test]
+fn policies_of_equal_order_are_sorted_as_in_felix() {
+    let allowing = |name| ingress_policy(name, "all()", "{action: Allow}");
+    let denying = |metadata| ingress_policy(metadata, "all()", "{action: Deny}");
+    let is_allowed = |policies: [String; 2]| allows(&book(&policies.concat()), "192.0.2.1", "10.0.0.1", 80);
+    assert!(!is_allowed([allowing("web"), denying("web-deny")]));
+    assert!(is_allowed([allowing("web"), denying("web2")]));
+    assert!(is_allowed([allowing("m"), denying("z")]));
+    assert!(!is_allowed([allowing("m"), denying("z, annotations: {tartan.dev/stored-name: default.z}")]));
+}
+
+#[test]
+fn not_selector_applies_to_the_object_that_the_selector_matches() {
+    let set = object("GlobalNetworkSet", "name: s, labels: {kind: ext}", "{nets: [10.0.0.2/32]}");
+    let is_denied = |source: &str| {
+        let rules = format!("{{action: Deny, source: {{{source}}}}}, {{action: Allow}}");
+        let book = book(&(set.clone() + &ingress_policy("p", "all()", &rules)));
+        !allows(&book, "10.0.0.2", "10.0.0.1", 80)
+    };
+    assert!(is_denied("selector: has(app), notSelector: has(kind)"));
+    assert!(!is_denied("selector: has(app), notSelector: app == 'b'"));
+    assert!(!is_denied("notSelector: has(kind)"));
+}
+
+#[test]
+fn a_tier_without_an_order_comes_before_the_baseline() {
+    let text = [
+        object("Tier", "name: late", "{}"),
+        global("late.deny", "{tier: late, ingress: [{action: Deny}]}"),
+        global("base", "{tier: kube-baseline, ingress: [{action: Allow}]}"),
+    ];
+    assert!(!allows(&book(&text.concat()), "192.0.2.1", "10.0.0.1", 80));
+}
+
+#[test]
+fn all_beside_a_namespace_selector_selects_no_host_endpoint() {
+    let selects_host = |selector: &str| {
+        let book =
+            book(&global("p", &format!("{{selector: '{selector}', namespaceSelector: '!has(open)'}}")));
+        assert!(!allows(&book, "192.0.2.1", "10.0.0.1", 80));
+        let policy = book.enforced_policies().next().unwrap();
+        policy.selector.matches(&BTreeMap::<String, String>::new())
+    };
+    assert!(!selects_host("all()"));
+    assert!(selects_host(""));
 }

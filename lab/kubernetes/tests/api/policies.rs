@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
-use tartan_scenarios::{holds_within, inside, run as run_program, wait_until};
+use tartan_scenarios::{Lab, holds_within, inside, run as run_program, wait_until};
 
 use crate::stage::{RANGES, SYNC_TIMEOUT, answers, netns, on_1_20, on_newest, wait_until_full};
 
@@ -254,4 +254,65 @@ fn write_endpoint(agents: &Agents, address: IpAddr) {
         "subsets": [{"addresses": [{"ip": address}], "ports": [{"port": 5432, "protocol": "TCP"}]}],
     });
     agents.write(&[slice]).or_else(|_| agents.write(&[endpoints])).unwrap();
+}
+
+/// Returns the CRDs of `tartan manifest --calico-crds` for these Calico resources, moved to `crd.projectcalico.org`.
+fn stored_definitions(plurals: &[&str]) -> Vec<Value> {
+    let text = DEFINITIONS.replace("projectcalico.org", STORAGE_GROUP).replace("name: v3", "name: v1");
+    let mut definitions: Vec<Value> = serde_saphyr::from_multiple(&text).unwrap();
+    definitions
+        .retain(|definition| plurals.iter().any(|plural| definition["spec"]["names"]["plural"] == *plural));
+    definitions
+}
+
+#[test]
+fn stored_objects_have_the_meaning_that_felix_gives_them() {
+    on_newest("stored", &RANGES, &["missingPolicyTypes=both"], |agents| {
+        agents.write(&stored_definitions(&["globalnetworkpolicies", "globalnetworksets"])).unwrap();
+        let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
+        let friend = agents.add_pod("n2", "friend", &[]).unwrap().addresses[0];
+        let foe = agents.add_pod("n2", "foe", &[]).unwrap().addresses[0];
+        wait_until_full(agents);
+        let stored = |kind: &str, name: &str, spec: Value| {
+            let mut object = global(kind, "crd.projectcalico.org/v1", &spec);
+            object["metadata"]["name"] = name.into();
+            object
+        };
+        let mut set = stored("GlobalNetworkSet", "blocked", json!({"nets": [format!("{foe}/32")]}));
+        set["metadata"]["annotations"] =
+            json!({"projectcalico.org/metadata": r#"{"labels":{"list":"blocked"}}"#});
+        let policy = |name, rule: Value| {
+            stored(
+                "GlobalNetworkPolicy",
+                name,
+                json!({"selector": "app == 'web'", "order": 5, "ingress": [rule]}),
+            )
+        };
+        let deny =
+            policy("default.z", json!({"action": "Deny", "source": {"selector": "list == 'blocked'"}}));
+        let objects = [set, deny, policy("m", json!({"action": "Allow"}))];
+        wait_until("the kinds are served", SYNC_TIMEOUT, || agents.write(&objects).is_ok());
+        let verdicts = || {
+            [("friend", web), ("foe", web), ("web", friend)]
+                .map(|(client, server)| connects(agents, client, server))
+        };
+        wait_until("the set and the egress are denied", NEW_KIND_TIMEOUT, || {
+            verdicts() == [true, false, false]
+        });
+        let lab = Lab::borrowed(&agents.name().to_string());
+        let types = || lab.ask("n1", &["get", "globalnetworkpolicy", "m"]).to_string();
+        let is_reported = || lab.status("n1")["conditions"].to_string().contains("PolicyTypesMissing");
+        assert!(types().contains(r#""types":["Ingress","Egress"]"#) && !is_reported(), "{}", types());
+
+        let set_setting = |value: Value| {
+            let patch = json!({"spec": {"missingPolicyTypes": value}}).to_string();
+            let words = ["patch", "clusternetwork", "default", "--type=merge", "--patch", &patch];
+            run(&mut agents.control().kubectl(&words)).unwrap();
+        };
+        set_setting(Value::Null);
+        wait_until("an older network keeps its meaning", SYNC_TIMEOUT, || verdicts() == [true, false, true]);
+        assert!(types().contains(r#""types":["Ingress"]"#) && is_reported(), "{}", types());
+        set_setting("fromRules".into());
+        wait_until("the setting ends the warning", SYNC_TIMEOUT, || !is_reported());
+    });
 }

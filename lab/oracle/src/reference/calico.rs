@@ -63,10 +63,8 @@ impl RuleMatcher<'_> {
 
     /// Returns the network sets that contain the server by one of their names. They can only make a rule allow it.
     fn sets_by_name(&self, rule: &CalicoRule) -> Vec<Labelled> {
-        let is_excluded =
-            |set: &Labelled| rule.destination.not_selector.iter().any(|selector| set.matches(selector));
         let mut sets = self.cluster.sets_by_name(self.flow);
-        sets.retain(|set| rule.action == RuleAction::Allow && !is_excluded(set));
+        sets.retain(|set| rule.action == RuleAction::Allow && !is_excluded(&rule.destination, set));
         sets
     }
 
@@ -96,10 +94,8 @@ impl RuleMatcher<'_> {
             && (!self.requires_labels(entity)
                 || labelled.iter().any(|labelled| self.is_selected(entity, labelled))
                 || (!end.is_server && self.is_certified(entity, end.address)))
-            && !entity
-                .not_selector
-                .iter()
-                .any(|selector| labelled.iter().any(|labelled| labelled.matches(selector)))
+            && (self.requires_labels(entity)
+                || !labelled.iter().any(|labelled| is_excluded(entity, labelled)))
             && entity.services.iter().all(|service| self.is_backend(service, end))
             && (entity.ports.is_empty() || entity.ports.iter().any(is_port))
             && !entity.not_ports.iter().any(is_port)
@@ -132,6 +128,7 @@ impl RuleMatcher<'_> {
             (None, None) => true,
         };
         in_namespace
+            && !is_excluded(entity, labelled)
             && entity.selector.iter().all(|selector| labelled.matches(selector))
             && entity.service_accounts.iter().all(|accounts| labelled.runs_as(accounts))
     }
@@ -164,6 +161,10 @@ impl RuleMatcher<'_> {
             _ => false,
         })
     }
+}
+
+fn is_excluded(entity: &EntityRule, labelled: &Labelled) -> bool {
+    entity.not_selector.iter().any(|selector| labelled.matches(selector))
 }
 
 /// Returns false if the list is not empty and has only CIDRs of the other family. Such a list disables the rule for

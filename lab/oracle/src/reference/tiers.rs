@@ -8,7 +8,7 @@ use tartan_objects::calico::{
 };
 use tartan_objects::cluster_policy::{ClusterNetworkPolicy, ClusterTier};
 use tartan_objects::http::HttpRequest;
-use tartan_objects::object::{PolicyObject, PolicyObjectKind};
+use tartan_objects::object::PolicyObject;
 use tartan_objects::policy::Direction;
 
 use super::labelled::{LabelSource, Labelled};
@@ -75,13 +75,11 @@ struct Tier {
 /// The result of one policy that selects the endpoint. The derived ordering, field by field, is the order in which
 /// policies are evaluated.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct PolicyResult<'a> {
+struct PolicyResult {
     tier: Tier,
     order: Order,
-    name: &'a Name,
-    namespace: Option<&'a Name>,
-    /// None for a Kubernetes NetworkPolicy, which therefore sorts first.
-    kind: Option<PolicyObjectKind>,
+    /// `NAME/NAMESPACE/KIND`, with Felix's name for the kind.
+    key: String,
     action: Option<RuleAction>,
 }
 
@@ -120,7 +118,7 @@ struct SideEvaluator<'a> {
 }
 
 impl<'a> SideEvaluator<'a> {
-    fn results(&self) -> Vec<PolicyResult<'a>> {
+    fn results(&self) -> Vec<PolicyResult> {
         let others = self.cluster.objects.iter().filter_map(|object| match object {
             PolicyObject::CalicoNetworkPolicy(policy) => {
                 let metadata = &policy.metadata;
@@ -135,16 +133,14 @@ impl<'a> SideEvaluator<'a> {
         self.evaluate_kubernetes().into_iter().chain(others).collect()
     }
 
-    fn evaluate_kubernetes(&self) -> Vec<PolicyResult<'a>> {
+    fn evaluate_kubernetes(&self) -> Vec<PolicyResult> {
         let Endpoint::Pod(pod) = self.endpoint else { return Vec::new() };
         let matcher = RuleMatcher { cluster: self.cluster, flow: self.flow, other: self.other };
         let isolating = self.cluster.isolating(pod, self.direction).into_iter();
         let results = isolating.map(|policy| PolicyResult {
             tier: self.cluster.tier("default"),
             order: Order::from(NETWORK_POLICY_ORDER),
-            name: &policy.metadata.name,
-            namespace: Some(&policy.metadata.namespace),
-            kind: None,
+            key: format!("{}/{}/KubernetesNetworkPolicy", policy.metadata.name, policy.metadata.namespace),
             action: (!matcher.allowing_rules(policy, self.direction).is_empty()).then_some(RuleAction::Allow),
         });
         results.collect()
@@ -156,10 +152,10 @@ impl<'a> SideEvaluator<'a> {
         spec: &CalicoPolicySpec,
         name: &'a Name,
         namespace: Option<&'a Name>,
-    ) -> Option<PolicyResult<'a>> {
+    ) -> Option<PolicyResult> {
         let is_of_another_stage = spec.do_not_track || spec.pre_dnat;
         if is_of_another_stage
-            || !spec.types.contains(&self.direction)
+            || !(spec.types.is_empty() || spec.types.contains(&self.direction))
             || !self.selects_endpoint(spec, namespace)
         {
             return None;
@@ -171,9 +167,7 @@ impl<'a> SideEvaluator<'a> {
         Some(PolicyResult {
             tier: self.cluster.tier(spec.tier.as_ref().map_or("default", Name::as_str)),
             order: spec.order,
-            name,
-            namespace,
-            kind: Some(object.kind()),
+            key: format!("{name}/{}/{}", namespace.map_or("", Name::as_str), object.kind().kind()),
             action: calico::decision(self.cluster, self.flow, self.proxy_view, rules, namespace),
         })
     }
@@ -187,13 +181,13 @@ impl<'a> SideEvaluator<'a> {
             selector.iter().all(|selector| labelled.inherits(from, selector.selector()))
         };
         namespace.is_none_or(|namespace| labelled.is_in(namespace))
-            && spec.selector.iter().all(|selector| labelled.matches(selector))
+            && spec.selector.iter().all(|selector| labelled.matches(&as_rewritten(spec, selector)))
             && inherits(LabelSource::Namespace, &spec.namespace_selector)
             && inherits(LabelSource::Account, &spec.service_account_selector)
     }
 
     /// Evaluates a ClusterNetworkPolicy. Selecting a pod does not isolate it: only an explicit rule denies traffic.
-    fn evaluate_cluster_policy(&self, policy: &'a ClusterNetworkPolicy) -> Option<PolicyResult<'a>> {
+    fn evaluate_cluster_policy(&self, policy: &'a ClusterNetworkPolicy) -> Option<PolicyResult> {
         let Endpoint::Pod(pod) = self.endpoint else { return None };
         let spec = &policy.spec;
         let rules = match self.direction {
@@ -207,9 +201,7 @@ impl<'a> SideEvaluator<'a> {
         self.cluster.is_subject(&spec.subject, pod).then(|| PolicyResult {
             tier: self.cluster.tier(tier),
             order: Order::from(f64::from(spec.priority)),
-            name: &policy.metadata.name,
-            namespace: None,
-            kind: Some(PolicyObjectKind::ClusterNetworkPolicy),
+            key: format!("{}//KubernetesClusterNetworkPolicy", policy.metadata.name),
             action: cluster_policy::decision(self.cluster, self.flow, rules, self.other),
         })
     }
@@ -234,6 +226,18 @@ impl<'a> SideEvaluator<'a> {
             _ => Verdict::Deny,
         }
     }
+}
+
+/// Rewrites the text of a policy's selector as Calico does for Felix.
+fn as_rewritten(spec: &CalicoPolicySpec, selector: &ObjectSelector) -> ObjectSelector {
+    let mut text = selector.as_str().to_owned();
+    if spec.namespace_selector.is_some() {
+        text = text.replace("all()", "has(projectcalico.org/namespace)");
+    }
+    if spec.service_account_selector.is_some() {
+        text = text.replace("all()", "has(projectcalico.org/serviceaccount)");
+    }
+    text.parse().unwrap()
 }
 
 impl Cluster {
@@ -262,6 +266,7 @@ impl Cluster {
             _ => None,
         });
         let (order, end) = match (written, name) {
+            (Some(spec), _) if spec.order == Order::LAST => (Order::from(1_000_000.0), spec.default_action),
             (Some(spec), _) => (spec.order, spec.default_action),
             (None, "kube-admin") => (Order::from(1000.0), RuleAction::Pass),
             (None, "default") => (Order::from(1_000_000.0), RuleAction::Deny),

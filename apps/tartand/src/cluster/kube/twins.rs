@@ -2,14 +2,14 @@
 //! objects (`crd.projectcalico.org`).
 //!
 //! If an object is in both groups, only the public API's version is used. A policy in the tier `default` is named
-//! `default.NAME` in the CRDs, but usually `NAME` in the public API.
+//! `default.NAME` in the CRDs, but usually `NAME` in the public API. Felix reads only the CRDs, so a policy takes two
+//! things from there: the name by which it is sorted, and whether it lacks `types`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tartan_decide::Update;
 use tartan_model::ObjectName;
-use tartan_objects::calico::CalicoPolicySpec;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
 use crate::cluster::kube::resources::Group;
@@ -60,19 +60,14 @@ impl GroupMerger {
 
     /// Returns the merged objects, with the names under which they were reported.
     pub(super) fn into_objects(self) -> impl Iterator<Item = Arc<PolicyObject>> {
-        self.reported.into_iter().map(|((_, name), object)| named(object, &name))
+        self.reported.into_values()
     }
 
     /// Returns an update if the object under this name has changed since it was last reported.
     fn report(&mut self, kind: PolicyObjectKind, name: ObjectName) -> Option<Update> {
         let key = (kind, name);
         let object = self.find(&key);
-        let reported = self.reported.get(&key);
-        let is_same = match (&object, reported) {
-            (Some(object), Some(reported)) => Arc::ptr_eq(object, reported),
-            (object, reported) => object.is_none() && reported.is_none(),
-        };
-        if is_same {
+        if object.as_ref() == self.reported.get(&key) {
             return None;
         }
         match &object {
@@ -80,21 +75,23 @@ impl GroupMerger {
             None => self.reported.remove(&key),
         };
         let (kind, name) = key;
-        let object = object.map(|object| named(object, &name));
         Some(Update::PolicyObject(kind, name, object))
     }
 
     fn find(&self, key: &(PolicyObjectKind, ObjectName)) -> Option<Arc<PolicyObject>> {
-        if let Some(object) = self.new.get(key) {
-            return Some(object.clone());
-        }
         let (kind, name) = key;
-        let stored = [Some(name.clone()), with_tier(name)].into_iter().flatten();
-        let mut stored = stored.filter_map(|stored| {
-            let object = self.old.get(&(*kind, stored.clone()))?;
-            (self.name_of(*kind, &stored, object).as_ref() == Some(name)).then(|| object.clone())
-        });
-        stored.next()
+        let stored_names = [Some(name.clone()), with_tier(name)].into_iter().flatten();
+        let mut stored = stored_names.filter_map(|stored| self.old.get(&(*kind, stored)));
+        if let Some(served) = self.new.get(key) {
+            let is_twin = |twin: &&Arc<PolicyObject>| {
+                twin.name() == *name
+                    || is_of_default_tier(twin) && !self.new.contains_key(&(*kind, twin.name()))
+            };
+            return Some(merged(served, stored.find(is_twin), name));
+        }
+        let stored =
+            stored.find(|object| self.name_of(*kind, &object.name(), object).as_ref() == Some(name))?;
+        Some(merged(stored, Some(stored), name))
     }
 
     /// Returns the name under which to report an object from the CRDs, or `None` if the public API has the same object.
@@ -108,7 +105,7 @@ impl GroupMerger {
         if has(&self.new, stored) {
             return None;
         }
-        match without_tier(stored).filter(|_| is_of_default_tier(object)) {
+        match without_tier(stored).filter(|_| is_of_default_tier(object) && object.stored_name().is_none()) {
             // Both `NAME` and `default.NAME` are stored, so they are different policies and keep their names.
             Some(short) if has(&self.old, &short) => Some(stored.clone()),
             Some(short) => (!has(&self.new, &short)).then_some(short),
@@ -129,32 +126,39 @@ fn with_tier(name: &ObjectName) -> Option<ObjectName> {
 
 /// Returns true if the object is a Calico policy in the tier `default`.
 fn is_of_default_tier(object: &PolicyObject) -> bool {
-    let is_default = |spec: &CalicoPolicySpec| {
-        let tier = spec.tier.as_ref();
-        tier.is_none_or(|tier| tier.as_str() == DEFAULT_TIER)
-    };
-    match object {
-        PolicyObject::CalicoNetworkPolicy(policy) => is_default(&policy.spec),
-        PolicyObject::GlobalNetworkPolicy(policy) => is_default(&policy.spec),
-        PolicyObject::StagedNetworkPolicy(policy) => is_default(&policy.spec),
-        PolicyObject::StagedGlobalNetworkPolicy(policy) => is_default(&policy.spec),
-        _ => false,
-    }
+    let Some(spec) = object.calico_policy() else { return false };
+    spec.tier.as_ref().is_none_or(|tier| tier.as_str() == DEFAULT_TIER)
 }
 
-/// Returns the object, renamed to `name` if necessary.
-fn named(object: Arc<PolicyObject>, name: &ObjectName) -> Arc<PolicyObject> {
-    if object.name() == *name {
-        return object;
+/// Returns the object under `name`, with the properties that Felix takes from its twin in the CRDs.
+fn merged(
+    object: &Arc<PolicyObject>,
+    stored: Option<&Arc<PolicyObject>>,
+    name: &ObjectName,
+) -> Arc<PolicyObject> {
+    let mut merged = object.clone();
+    let Some(stored) = stored else { return merged };
+    if stored.name() != *name {
+        let renamed = Arc::make_mut(&mut merged);
+        renamed.rename(name.name.clone());
+        renamed.set_stored_name(stored.name().name);
     }
-    let mut object = Arc::unwrap_or_clone(object);
-    object.rename(name.name.clone());
-    Arc::new(object)
+    // Calico's API server serves such a policy without `types`, and parsing has then filled in the default.
+    let is_stored_without_types = stored.calico_policy().is_some_and(|spec| spec.types.is_empty());
+    if is_stored_without_types
+        && object.calico_policy().is_some_and(|spec| spec.types == spec.types_from_rules())
+    {
+        Arc::make_mut(&mut merged).set_types(Vec::new());
+    }
+    merged
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tartan_objects::apiserver::read;
+    use tartan_objects::calico::{METADATA_ANNOTATION, STORED_VERSION};
+    use tartan_objects::object::{Object, ObjectKind};
 
     use super::*;
 
@@ -204,6 +208,41 @@ mod tests {
         let new = Some(policy("default.web", "default", 2));
         assert_eq!(take(&mut twins, Group::Api, "default.web", new), ["default.web 2", "web -"]);
         assert_eq!(take(&mut twins, Group::Api, "default.web", None), ["web 1", "default.web -"]);
+    }
+
+    /// Parses a policy as the API server returns it.
+    fn served(version: &str, metadata: &serde_json::Value) -> Arc<PolicyObject> {
+        let object = json!({"apiVersion": version, "metadata": metadata, "spec": {}});
+        let Ok(Object::Policy(object)) = read(ObjectKind::Policy(KIND), object) else { panic!() };
+        Arc::new(object)
+    }
+
+    /// Returns the name, the name for sorting, and the number of `types` of the only merged policy.
+    fn merge(objects: &[(Group, Arc<PolicyObject>)]) -> String {
+        let mut twins = GroupMerger::default();
+        for (group, object) in objects {
+            twins.take(*group, KIND, &object.name(), Some(object.clone()));
+        }
+        let [object] = <[_; 1]>::try_from(Vec::from_iter(twins.into_objects())).unwrap();
+        let types = object.calico_policy().unwrap().types.len();
+        format!("{} {} {types}", object.name(), object.stored_name().unwrap_or(&object.name().name))
+    }
+
+    #[test]
+    fn a_policy_keeps_its_stored_name_and_its_lack_of_types() {
+        let stored = (Group::Crd, served(STORED_VERSION, &json!({"name": "default.z"})));
+        let public = (Group::Api, served(KIND.api_version(), &json!({"name": "z"})));
+        assert_eq!(merge(std::slice::from_ref(&public)), "z z 1");
+        assert_eq!(merge(std::slice::from_ref(&stored)), "z default.z 0");
+        assert_eq!(merge(&[stored.clone(), public.clone()]), "z default.z 0");
+        assert_eq!(merge(&[public, stored]), "z default.z 0");
+    }
+
+    #[test]
+    fn a_prefix_that_the_user_wrote_stays_in_the_name() {
+        let annotations = json!({METADATA_ANNOTATION: r#"{"name":"default.z"}"#});
+        let stored = served(STORED_VERSION, &json!({"name": "default.z", "annotations": annotations}));
+        assert_eq!(merge(&[(Group::Crd, stored)]), "default.z default.z 0");
     }
 
     #[test]

@@ -162,6 +162,9 @@ const ROWS: &[Row] = &[
     row("kubelets", "pods keep their network when containerd and the kubelet restart")
         .of("cluster", "restarts::")
         .needs(image),
+    row("liveness", "an agent with 10 % of a core survives 10 minutes of pod churn, and one that hangs is restarted")
+        .of("installs", "liveness::")
+        .needs(image),
     row("replicas", "30 pods of a Deployment start at once on real kubelets, and all reach each other")
         .of("cluster", "apps::pods_are_reachable")
         .with("TARTAN_REPLICAS", "30")

@@ -12,6 +12,7 @@ mod common;
 mod distributions;
 mod everyday;
 mod helm;
+mod liveness;
 mod load_balancers;
 mod migration;
 mod presets;

@@ -53,9 +53,9 @@ pub use node::{CalicoNode, CalicoNodeKind, CalicoNodeSpec, NodeBgp};
 pub use peer::{BgpPeer, BgpPeerKind, BgpPeerSpec, NextHopMode, ReversePeering};
 pub use policy::{
     CalicoNetworkPolicy, CalicoNetworkPolicyKind, CalicoPolicySpec, GlobalNetworkPolicy,
-    GlobalNetworkPolicyKind, StagedAction, StagedGlobalNetworkPolicy, StagedGlobalNetworkPolicyKind,
-    StagedKubernetesNetworkPolicy, StagedKubernetesNetworkPolicyKind, StagedKubernetesSpec,
-    StagedNetworkPolicy, StagedNetworkPolicyKind,
+    GlobalNetworkPolicyKind, OmitsTypes, StagedAction, StagedGlobalNetworkPolicy,
+    StagedGlobalNetworkPolicyKind, StagedKubernetesNetworkPolicy, StagedKubernetesNetworkPolicyKind,
+    StagedKubernetesSpec, StagedNetworkPolicy, StagedNetworkPolicyKind,
 };
 pub use pool::{AllowedUse, AssignmentMode, IpPool, IpPoolKind, IpPoolSpec, TunnelMode};
 pub use profile::{Profile, ProfileKind, ProfileSpec};

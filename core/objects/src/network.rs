@@ -181,8 +181,8 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lookup_grace_seconds: Option<u32>,
     /// `both` or `fromRules`: the directions that a policy of `crd.projectcalico.org/v1` isolates if it has no `types`
-    /// (docs/guides/moving-from-calico.md#policies-without-types). `both` applies once every network with policy has it.
-    /// Default: a new network with policy gets `both`; a network that was stored without this key uses `fromRules`.
+    /// (docs/guides/moving-from-calico.md#policies-without-types). `both` applies once every network has it.
+    /// Default: a new network gets `both`; a network that was stored without this key uses `fromRules`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing_policy_types: Option<MissingPolicyTypes>,
 }
@@ -512,7 +512,7 @@ impl ClusterNetwork {
     }
 
     /// Records the defaults of a new network: `fastPath: auto`, `flowLog: true`, `nodeSourceAddress: uplink` for
-    /// `calico`, `missingPolicyTypes: both` with policy, and `encryption: required` for `weave`. Keeps them when the same
+    /// `calico`, `missingPolicyTypes: both`, and `encryption: required` for `weave`. Keeps them when the same
     /// file is applied again. Call it only where the network is written: a stored network without these values has older
     /// defaults.
     pub fn record_defaults(&mut self, stored: Option<&ClusterNetwork>) {
@@ -523,12 +523,9 @@ impl ClusterNetwork {
         let for_calico = (self.spec.preset == Some(Preset::Calico)).then_some(NodeSourceAddress::Uplink);
         let recorded = stored.map_or(for_calico, |stored| stored.spec.node_source_address);
         self.spec.node_source_address = self.spec.node_source_address.or(recorded);
-        if self.spec.missing_policy_types.is_none() {
-            self.spec.missing_policy_types = stored.and_then(|stored| stored.spec.missing_policy_types);
-        }
-        if self.enforces_policies() && !stored.is_some_and(ClusterNetwork::enforces_policies) {
-            self.spec.missing_policy_types.get_or_insert(MissingPolicyTypes::Both);
-        }
+        let recorded =
+            stored.map_or(Some(MissingPolicyTypes::Both), |stored| stored.spec.missing_policy_types);
+        self.spec.missing_policy_types = self.spec.missing_policy_types.or(recorded);
         let is_weave = |spec: &Spec| spec.preset == Some(Preset::Weave);
         let keeps = |stored: &ClusterNetwork| {
             is_weave(&stored.spec) && stored.spec.encryption == Some(Encryption::Required)

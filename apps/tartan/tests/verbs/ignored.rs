@@ -173,7 +173,11 @@ fn lint_warns_of_corrected_meanings_and_of_rules_that_allow_more_than_felix() {
             "node: n1, interfaceName: '*', profiles: [projectcalico-default-allow]",
         ),
         object("GlobalNetworkPolicy", "forward", forwarding),
-        object("GlobalNetworkPolicy", "ping", "selector: has(host), types: [Egress]"),
+        object(
+            "GlobalNetworkPolicy",
+            "ping",
+            "selector: has(host), egress: [{action: Allow, protocol: ICMP, icmp: {type: 3}}], types: [Egress]",
+        ),
         object(
             "GlobalNetworkPolicy",
             "pods",

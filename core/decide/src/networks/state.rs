@@ -150,12 +150,9 @@ impl Networks {
     }
 
     /// Returns the directions of stored Calico policies without `types`. All networks share the policies, so a new network
-    /// must not change their meaning for an existing one. Host endpoints follow the networks without policy if there are no
-    /// others.
+    /// must not change their meaning for an existing one.
     pub fn missing_policy_types(&self) -> MissingPolicyTypes {
-        let has_policy = self.iter().any(|network| network.policy);
-        let mut deciding = self.iter().filter(|network| network.policy || !has_policy);
-        if deciding.all(|network| network.missing_policy_types == Some(MissingPolicyTypes::Both)) {
+        if self.iter().all(|network| network.missing_policy_types == Some(MissingPolicyTypes::Both)) {
             MissingPolicyTypes::Both
         } else {
             MissingPolicyTypes::FromRules

@@ -45,11 +45,12 @@ pub(crate) fn current(world: &World) -> &[Condition] {
 
 /// Returns the stored Calico policies that isolate fewer directions than in Felix, unless all networks ask for that.
 pub fn policies_without_types(world: &World) -> Option<Names> {
-    let is_intended = world.networks.iter().all(|network| {
-        network.missing_policy_types == Some(MissingPolicyTypes::FromRules)
-            || !network.policy && !world.policy.hosts().has_local()
-    });
-    if is_intended || world.networks.missing_policy_types() == MissingPolicyTypes::Both {
+    let is_intended = world
+        .networks
+        .iter()
+        .all(|network| network.missing_policy_types == Some(MissingPolicyTypes::FromRules));
+    let is_enforced = world.policy.is_enforced(&world.networks);
+    if is_intended || !is_enforced || world.networks.missing_policy_types() == MissingPolicyTypes::Both {
         return None;
     }
     let policies = world.policy.rulebook().policies_without_types();

@@ -23,7 +23,7 @@ const LISTS: [(&str, Direction); 2] = [("ingress", Direction::Ingress), ("egress
 /// unknown.
 pub fn fail_closed_object(kind: PolicyObjectKind, value: &Value) -> Option<PolicyObject> {
     let mut value = value.clone();
-    // The annotation may be the invalid part, and a policy's labels affect no verdict.
+    // The annotation may be the invalid part. The object then keeps its own labels.
     if let Some(annotations) = value.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.remove(METADATA_ANNOTATION);
     }
@@ -41,6 +41,9 @@ pub fn fail_closed_object(kind: PolicyObjectKind, value: &Value) -> Option<Polic
             close_cluster_rules::<AdminPolicySpec>(spec, &json!({}));
         }
         PolicyObjectKind::AuthorizationPolicy => close_istio_rules(spec),
+        PolicyObjectKind::NetworkSet
+        | PolicyObjectKind::GlobalNetworkSet
+        | PolicyObjectKind::HostEndpoint => {}
         _ => return None,
     }
     match read(ObjectKind::Policy(kind), value) {
@@ -116,6 +119,15 @@ mod tests {
         let spec = policy(json!({"egress": [rule("Allow")]})).unwrap();
         assert_eq!(spec.types, [Direction::Egress], "it still isolates");
         assert_eq!(policy(json!({"selector": "app ~ 'web'", "ingress": []})), None);
+    }
+
+    #[test]
+    fn a_set_with_an_invalid_annotation_keeps_its_own_labels() {
+        let metadata =
+            json!({"name": "s", "labels": {"list": "blocked"}, "annotations": {METADATA_ANNOTATION: "{"}});
+        let (kind, object) = (PolicyObjectKind::GlobalNetworkSet, json!({"metadata": metadata, "spec": {}}));
+        assert!(read(kind.into(), object.clone()).is_err());
+        assert_eq!(json!(fail_closed_object(kind, &object).unwrap().labels()), json!({"list": "blocked"}));
     }
 
     #[test]

@@ -55,6 +55,8 @@ pub struct CalicoPolicySpec {
     /// The directions that the policy applies to. Empty only in the stored form: see [`CalicoPolicySpec::directions`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub types: Vec<Direction>,
+    #[serde(skip)]
+    pub omits_types: OmitsTypes,
     /// Rules for connections to the selected endpoints.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ingress: Vec<CalicoRule>,
@@ -73,6 +75,17 @@ pub struct CalicoPolicySpec {
     /// The staged change to the enforced policy with the same name. Only valid in staged policies.
     #[serde(skip_serializing_if = "StagedAction::is_set")]
     pub staged_action: StagedAction,
+}
+
+/// True if the text that a policy was parsed from had no `types`. Stores do not keep this, so it never makes two policies
+/// unequal.
+#[derive(Debug, Clone, Copy, Default, Eq)]
+pub struct OmitsTypes(pub bool);
+
+impl PartialEq for OmitsTypes {
+    fn eq(&self, _: &OmitsTypes) -> bool {
+        true
+    }
 }
 
 /// The change that a staged policy would make to the enforced policy with the same name.
@@ -143,6 +156,7 @@ impl From<WrittenPolicy> for CalicoPolicySpec {
             selector: written.selector,
             service_account_selector: written.service_account_selector,
             namespace_selector: written.namespace_selector,
+            omits_types: OmitsTypes(types.is_empty()),
             types,
             ingress,
             egress,

@@ -413,7 +413,7 @@ proptest! {
 }
 
 #[test]
-fn only_a_network_that_begins_to_enforce_policies_records_missing_policy_types() {
+fn only_a_new_network_records_missing_policy_types() {
     let network = |spec: &str| -> ClusterNetwork {
         let head = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}";
         tartan_objects::object::from_yaml(&format!("{head}\nspec: {{{spec}}}")).unwrap()
@@ -423,7 +423,7 @@ fn only_a_network_that_begins_to_enforce_policies_records_missing_policy_types()
         applied.record_defaults(stored.map(network).as_ref());
         serde_json::json!(applied.spec.missing_policy_types)
     };
-    assert_eq!([recorded(None), recorded(Some("preset: flannel"))], ["both", "both"]);
+    assert_eq!(recorded(None), "both");
     assert_eq!(recorded(Some("preset: canal, missingPolicyTypes: fromRules")), "fromRules");
-    assert!(recorded(Some("preset: canal")).is_null());
+    assert!(recorded(Some("preset: canal")).is_null() && recorded(Some("preset: flannel")).is_null());
 }

@@ -6,7 +6,8 @@ use tartan_model::{Direction, ObjectName, Order, Stage};
 use tartan_objects::calico::{CalicoPolicySpec, CalicoRule, HostInterface, ObjectSelector, RuleAction};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
-use crate::form::{Action, Endpoint, Policy, PolicyId, Rule, Tier};
+use crate::engine::DEFAULT_ALLOW;
+use crate::form::{Action, Endpoint, Policy, PolicyId, PortSet, Tier, Traffic};
 use crate::index::Slot;
 use crate::ports::ICMP;
 use crate::{Rulebook, Selector, calico};
@@ -108,8 +109,8 @@ impl Warnings {
                 let accounts = end.service_accounts.as_ref().filter(|accounts| accounts.names.is_empty());
                 let accounts = accounts.and_then(|accounts| accounts.selector.as_ref());
                 if is_restrictive && accounts.is_some_and(|selector| *selector.selector() == Selector::All) {
-                    let message = "in Felix, the serviceAccounts selector all() also matches network sets and host \
-                                   endpoints; add a rule for them";
+                    let message = "in Felix, the serviceAccounts selector all() also matches objects that are not \
+                                   pods, such as network sets; add a rule for them";
                     self.allows_more(id, message);
                 }
             }
@@ -143,13 +144,15 @@ impl Warnings {
         for direction in Direction::ALL {
             for stage in [Stage::Local, Stage::BeforeDnat, Stage::Untracked] {
                 let policies = engine.policies_of(slot, direction, stage);
-                if let Some(policy) = may_deny_icmp(&policies, direction, stage) {
-                    self.corrected(&policy.id, message);
+                for address in host.addresses.iter() {
+                    let [icmp, icmpv6] = ICMP;
+                    let protocol = if address.is_ipv4() { icmp } else { icmpv6 };
+                    if let Some(policy) = may_deny(&policies, direction, stage, protocol) {
+                        self.corrected(&policy.id, message);
+                    }
                 }
-                if stage == Stage::Local
-                    && policies.is_empty()
-                    && host.profiles.as_ref().is_some_and(Vec::is_empty)
-                {
+                let is_open = host.profiles.iter().flatten().any(|name| name.as_str() == DEFAULT_ALLOW);
+                if stage == Stage::Local && policies.is_empty() && !is_open {
                     let name = ObjectName { namespace: None, name: host.name.clone() };
                     self.corrected(&PolicyId::of(PolicyObjectKind::HostEndpoint, &name), message);
                 }
@@ -165,7 +168,7 @@ impl Warnings {
     }
 }
 
-/// Returns true if two policies can select the same endpoint, and Tartan 0.3.0 evaluated them in the other order. That
+/// Returns true if two policies share a namespace and a direction, and Tartan 0.3.0 evaluated them in the other order. That
 /// release sorted by ID, and in Kubernetes it first removed the prefix `default.` from stored names.
 fn have_changed_places(one: &Policy, other: &Policy) -> bool {
     if one.id.namespace.is_some() && other.id.namespace.is_some() && one.id.namespace != other.id.namespace {
@@ -185,21 +188,32 @@ fn short_name(policy: &Policy) -> &str {
     name.strip_prefix("default.").unwrap_or(name)
 }
 
-/// Returns the first policy that may deny ICMP, by a rule or by its tier's default action, before a rule allows all ICMP.
-fn may_deny_icmp<'a>(policies: &[&'a Policy], direction: Direction, stage: Stage) -> Option<&'a Policy> {
+/// Returns the first policy that may deny an ICMP protocol, by a rule or by its tier's default action, before a rule allows
+/// all of that protocol.
+fn may_deny<'a>(
+    policies: &[&'a Policy],
+    direction: Direction,
+    stage: Stage,
+    protocol: u8,
+) -> Option<&'a Policy> {
+    let whole = Traffic { protocol, server: PortSet::default(), client: PortSet::default() };
     for policy in policies {
-        for rule in policy.rules(direction).unwrap_or_default().iter().filter(|rule| may_match_icmp(rule)) {
+        for rule in policy.rules(direction).unwrap_or_default() {
+            let traffic = rule.traffic.as_deref().unwrap_or(std::slice::from_ref(&whole));
+            if rule.not_protocol == Some(protocol) || traffic.iter().all(|it| it.protocol != protocol) {
+                continue;
+            }
             if rule.action == Action::Deny {
                 return Some(policy);
             }
-            if rule.action == Action::Allow && rule.peers.is_none() && rule.own.is_none() {
+            if rule.action == Action::Allow
+                && rule.peers.is_none()
+                && rule.own.is_none()
+                && traffic.contains(&whole)
+            {
                 return None;
             }
         }
     }
     policies.first().copied().filter(|_| stage == Stage::Local)
-}
-
-fn may_match_icmp(rule: &Rule) -> bool {
-    rule.traffic.as_ref().is_none_or(|all| all.iter().any(|traffic| ICMP.contains(&traffic.protocol)))
 }

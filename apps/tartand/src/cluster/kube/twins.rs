@@ -145,9 +145,7 @@ fn merged(
     }
     // Calico's API server serves such a policy without `types`, and parsing has then filled in the default.
     let is_stored_without_types = stored.calico_policy().is_some_and(|spec| spec.types.is_empty());
-    if is_stored_without_types
-        && object.calico_policy().is_some_and(|spec| spec.types == spec.types_from_rules())
-    {
+    if is_stored_without_types && object.calico_policy().is_some_and(|spec| spec.omits_types.0) {
         Arc::make_mut(&mut merged).set_types(Vec::new());
     }
     merged
@@ -235,7 +233,10 @@ mod tests {
         assert_eq!(merge(std::slice::from_ref(&public)), "z z 1");
         assert_eq!(merge(std::slice::from_ref(&stored)), "z default.z 0");
         assert_eq!(merge(&[stored.clone(), public.clone()]), "z default.z 0");
-        assert_eq!(merge(&[public, stored]), "z default.z 0");
+        assert_eq!(merge(&[public, stored.clone()]), "z default.z 0");
+        let explicit = json!({"metadata": {"name": "z"}, "spec": {"types": ["Ingress"]}});
+        let Ok(Object::Policy(explicit)) = read(ObjectKind::Policy(KIND), explicit) else { panic!() };
+        assert_eq!(merge(&[(Group::Api, Arc::new(explicit)), stored]), "z default.z 1");
     }
 
     #[test]

@@ -129,10 +129,21 @@ impl<K: Key> Engine<K> {
         query: RequestQuery<'_>,
         names: &[DomainName],
     ) -> Explanation {
-        let mut all = Explanation::allowed();
         if flow.client == flow.server {
-            return all;
+            return Explanation::allowed();
         }
+        self.evaluate_sides(flow, directions, query, names)
+    }
+
+    /// Evaluates the policies at the given ends, even for a connection from an address to itself.
+    pub(crate) fn evaluate_sides(
+        &self,
+        flow: &Flow,
+        directions: &[Direction],
+        query: RequestQuery<'_>,
+        names: &[DomainName],
+    ) -> Explanation {
+        let mut all = Explanation::allowed();
         for matchers in directions.iter().flat_map(|direction| self.matchers(flow, *direction)) {
             let explainers = matchers.into_iter().map(|matcher| Explainer {
                 matcher: RuleMatcher { names, ..matcher },

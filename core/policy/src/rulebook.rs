@@ -331,6 +331,10 @@ impl<K: Key> Rulebook<K> {
         self.engine.enforced_policies()
     }
 
+    pub(crate) fn services(&self) -> &Services {
+        &self.services
+    }
+
     /// Returns the verdict for a connection and the rules that led to it.
     pub fn explain(&self, flow: &Flow) -> Explanation {
         self.engine.explain(flow)

@@ -198,7 +198,26 @@ fn lint_warns_of_corrected_meanings_and_of_rules_that_allow_more_than_felix() {
         names.join(" ")
     };
     assert_eq!(named("to match Felix"), "default/typeless except hidden late ping pods web-deny", "{said}");
-    assert_eq!(named("allows more than Felix"), "accounts forward service", "{said}");
+    assert_eq!(named("allows more than Felix"), "accounts forward ping service", "{said}");
+}
+
+#[test]
+fn lint_warns_if_felix_would_stop_a_pod_from_reaching_itself() {
+    let warns = |client: &str, service: &str| {
+        let objects = [
+            "apiVersion: v1\nkind: Pod\nmetadata: {name: db, labels: {app: db}}\n\
+             spec: {containers: [{name: db, ports: [{name: sql, containerPort: 5432}]}]}",
+            "apiVersion: v1\nkind: Service\nmetadata: {name: db}\n\
+             spec: {selector: {app: db}, ports: [{port: 80, targetPort: sql}], SERVICE}",
+            "apiVersion: projectcalico.org/v3\nkind: NetworkPolicy\nmetadata: {name: db}\n\
+             spec: {ingress: [{action: Allow, protocol: TCP, source: {selector: app == 'CLIENT'}, destination: {ports: [5432]}}]}",
+        ];
+        let text = objects.join("\n---\n").replace("CLIENT", client).replace("SERVICE", service);
+        with_folder(&text).tartan(VERBS[2]).stderr.contains("default/db: allows more than Felix")
+    };
+    assert!(warns("web", "type: ClusterIP"));
+    assert!(!warns("db", "type: ClusterIP"));
+    assert!(!warns("web", "clusterIP: None"));
 }
 
 #[test]

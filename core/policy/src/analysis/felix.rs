@@ -7,7 +7,8 @@ use tartan_objects::calico::{CalicoPolicySpec, CalicoRule, HostInterface, Object
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
 use crate::engine::DEFAULT_ALLOW;
-use crate::form::{Action, Endpoint, Policy, PolicyId, PortSet, Tier, Traffic};
+use crate::flow::{DEFAULT_CLIENT_PORT, Flow};
+use crate::form::{Action, Endpoint, Kind, Policy, PolicyId, PortSet, Ports, Tier, Traffic, Verdict};
 use crate::index::Slot;
 use crate::ports::ICMP;
 use crate::{Rulebook, Selector, calico};
@@ -44,6 +45,9 @@ pub(super) fn warnings(
             {
                 out.corrected(&id, "a tier without order has the order 1000000, and is not evaluated last");
             }
+            PolicyObject::Service(service) if service.spec.no_address.as_deref() != Some("None") => {
+                out.check_hairpin(book, &object.name());
+            }
             _ => {}
         }
     }
@@ -66,6 +70,11 @@ impl Warnings {
 
     fn allows_more(&mut self, object: &PolicyId, message: impl Into<String>) {
         self.0.insert(FelixWarning { object: object.clone(), is_correction: false, message: message.into() });
+    }
+
+    fn denies_host_icmp(&mut self, object: &PolicyId) {
+        self.corrected(object, "host policies also apply to ICMP between a node and the pods of other nodes");
+        self.allows_more(object, "ICMP between the nodes' own addresses in the pod network stays allowed");
     }
 
     fn check_policy(&mut self, id: &PolicyId, spec: &CalicoPolicySpec, has_hosts: bool) {
@@ -138,8 +147,24 @@ impl Warnings {
         }
     }
 
+    /// Names the Calico policies that, in Felix, stop a pod from reaching itself through a Service.
+    fn check_hairpin(&mut self, book: &Rulebook<String>, service: &ObjectName) {
+        use PolicyObjectKind::{CalicoNetworkPolicy, GlobalNetworkPolicy};
+        for flow in hairpin_flows(book, service) {
+            let explanation = book.engine().evaluate_sides(&flow, &Direction::ALL, None, &[]);
+            if explanation.verdict == Verdict::Deny
+                && let Some(step) = explanation.decisive
+                && matches!(step.policy.kind, Kind::Object(CalicoNetworkPolicy | GlobalNetworkPolicy))
+            {
+                self.allows_more(
+                    &step.policy,
+                    "it does not stop a pod from reaching itself through a Service",
+                );
+            }
+        }
+    }
+
     fn check_host(&mut self, book: &Rulebook<String>, slot: Slot, host: &Endpoint, has_all_interfaces: bool) {
-        let message = "host policies also apply to ICMP between a node and the pods of other nodes";
         let engine = book.engine();
         for direction in Direction::ALL {
             for stage in [Stage::Local, Stage::BeforeDnat, Stage::Untracked] {
@@ -148,13 +173,13 @@ impl Warnings {
                     let [icmp, icmpv6] = ICMP;
                     let protocol = if address.is_ipv4() { icmp } else { icmpv6 };
                     if let Some(policy) = may_deny(&policies, direction, stage, protocol) {
-                        self.corrected(&policy.id, message);
+                        self.denies_host_icmp(&policy.id);
                     }
                 }
                 let is_open = host.profiles.iter().flatten().any(|name| name.as_str() == DEFAULT_ALLOW);
                 if stage == Stage::Local && policies.is_empty() && !is_open {
                     let name = ObjectName { namespace: None, name: host.name.clone() };
-                    self.corrected(&PolicyId::of(PolicyObjectKind::HostEndpoint, &name), message);
+                    self.denies_host_icmp(&PolicyId::of(PolicyObjectKind::HostEndpoint, &name));
                 }
             }
         }
@@ -165,6 +190,37 @@ impl Warnings {
                 self.allows_more(&policy.id, message);
             }
         }
+    }
+}
+
+/// Returns the connections from each pod of a Service to its own target ports.
+fn hairpin_flows(book: &Rulebook<String>, service: &ObjectName) -> Vec<Flow> {
+    let mut flows = Vec::new();
+    let Some(namespace) = &service.namespace else { return flows };
+    let Some(selector) = book.services().selector(service) else { return flows };
+    let targets = book.services().servers(service);
+    for (_, pod) in book.engine().pods_in(namespace, &selector) {
+        for (traffic, _) in &targets {
+            let Some(port) = target_port(traffic, pod) else { continue };
+            for &address in pod.addresses.iter() {
+                let protocol = traffic.protocol;
+                flows.push(Flow {
+                    client: address,
+                    server: address,
+                    protocol,
+                    port,
+                    client_port: DEFAULT_CLIENT_PORT,
+                });
+            }
+        }
+    }
+    flows
+}
+
+fn target_port(traffic: &Traffic, pod: &Endpoint) -> Option<u16> {
+    match traffic.server.any_of.as_ref()?.first()? {
+        Ports::Range(port, _) => Some(*port),
+        Ports::Named(name) => pod.ports.iter().find(|port| port.name == *name).map(|port| port.port),
     }
 }
 

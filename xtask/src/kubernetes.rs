@@ -18,7 +18,7 @@ Examples:
   cargo xtask kubernetes down";
 
 /// The Debian packages that nodes and their images need, in addition to the cached downloads.
-const NODE_PACKAGES: &[&str] =
+pub(crate) const NODE_PACKAGES: &[&str] =
     &["iproute2", "iptables", "nftables", "busybox-static", "debian-archive-keyring"];
 /// The exit code of `tartan-kubernetes fetch` if micromamba is missing.
 const NO_MICROMAMBA: i32 = 2;
@@ -139,14 +139,14 @@ pub(crate) fn shared_name() -> String {
 
 /// Builds the image that nodes run, and stores it where `tartan-kubernetes` expects it. The image contains the programs of the
 /// test build, because a static build would take longer than the tests.
-fn build_image(root: &Path) -> Result<()> {
+pub(crate) fn build_image(root: &Path) -> Result<()> {
     let folder = programs(root)?;
     let to = Some(folder.join("image"));
     image::run(root, &image::Options { programs: Some(folder), to })
 }
 
 /// Returns a command that runs `tartan-kubernetes` from the test build.
-fn program(root: &Path) -> Result<Command> {
+pub(crate) fn program(root: &Path) -> Result<Command> {
     Ok(run::command(programs(root)?.join("tartan-kubernetes"), root, &[]))
 }
 

@@ -5,6 +5,7 @@
 mod bench;
 mod bless;
 mod chart;
+mod conformance;
 mod crates;
 mod debian;
 mod deny;
@@ -81,6 +82,8 @@ enum Verb {
     /// Run Kubernetes on this machine: real kubelets and container runtimes in network namespaces.
     #[command(subcommand)]
     Kubernetes(kubernetes::Verb),
+    /// Run Kubernetes' sig-network and ClusterNetworkPolicy tests on a new cluster (root, Go).
+    Conformance(conformance::Options),
     /// Run the benchmarks and write bench/RESULTS.md (root).
     #[command(after_help = "Example:\n  cargo xtask bench && git diff bench/RESULTS.md")]
     Bench,
@@ -115,6 +118,7 @@ fn dispatch(verb: Verb, root: &std::path::Path) -> Result<ExitCode> {
         Verb::Kernels => kernels::run(root)?,
         Verb::Envoy => envoy::run(root)?,
         Verb::Kubernetes(verb) => kubernetes::run(root, &verb)?,
+        Verb::Conformance(options) => conformance::run(root, &options)?,
         Verb::Bench => bench::run(root)?,
         Verb::Soak(options) => soak::run(root, &options)?,
     }

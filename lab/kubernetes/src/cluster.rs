@@ -3,6 +3,7 @@
 mod install;
 mod pods;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -10,6 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use serde_json::Value;
 use tartan_netlab::error::{Usage, require_root};
 use tartan_netlab::names::{DIRECTORY, LabName};
 use tartan_netlab::{parallel, wire};
@@ -23,11 +25,12 @@ use crate::kubeadm::{self, Options};
 use crate::node::Node;
 
 pub use install::NAMESPACE;
+pub(crate) use install::{image_archive, manifest};
 pub use pods::RunningPod;
 
 /// Maximum time until the controllers have started.
 const CONTROLLERS_TIMEOUT: Duration = Duration::from_secs(60);
-/// The file with the cluster's options. It is written when the cluster is up.
+/// The file with the cluster's options and its number of workers. It is written when the cluster is up.
 const COMPLETE: &str = "complete";
 const WORKER_IMAGES: [&str; 3] = ["plain", "kube-proxy", "coredns"];
 const CONTROL_IMAGES: [&str; 4] = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
@@ -38,6 +41,7 @@ pub struct Cluster {
     lab: LabName,
     cache: Cache,
     options: Options,
+    workers: u32,
 }
 
 impl Cluster {
@@ -46,12 +50,22 @@ impl Cluster {
     /// # Errors
     /// Fails with [`Usage`] if the cache is incomplete or the name is taken, and otherwise if a program does not start in time.
     pub fn up(lab: &LabName, cache: &Cache, options: Options) -> Result<Cluster> {
+        Cluster::with_workers(lab, cache, options, 2)
+    }
+
+    /// Starts a cluster with two or more workers, as [`Cluster::up`] does.
+    pub(crate) fn with_workers(
+        lab: &LabName,
+        cache: &Cache,
+        options: Options,
+        workers: u32,
+    ) -> Result<Cluster> {
         require_root()?;
         if let Some(why) = cache.lacks() {
             bail!(Usage(why));
         }
         claim(lab)?;
-        let cluster = Cluster { lab: lab.clone(), cache: cache.clone(), options };
+        let cluster = Cluster { lab: lab.clone(), cache: cache.clone(), options, workers };
         cluster.build().map_err(|error| {
             let error = anyhow!("{error:#}\n{}", ends_of_logs(&lab.directory()));
             match Cluster::down(lab) {
@@ -64,8 +78,9 @@ impl Cluster {
 
     /// Returns the cluster with this name, if it is running.
     pub fn find(lab: &LabName, cache: &Cache) -> Option<Cluster> {
-        let options = serde_json::from_slice(&fs::read(lab.directory().join(COMPLETE)).ok()?).ok()?;
-        Some(Cluster { lab: lab.clone(), cache: cache.clone(), options })
+        let (options, workers) =
+            serde_json::from_slice(&fs::read(lab.directory().join(COMPLETE)).ok()?).ok()?;
+        Some(Cluster { lab: lab.clone(), cache: cache.clone(), options, workers })
     }
 
     /// Stops and removes a cluster, or the remains of one. Returns false if there was nothing to remove.
@@ -96,16 +111,18 @@ impl Cluster {
         Control { lab, cache, version: Release::Current, layout: self.options.layout() }
     }
 
-    /// Returns the workers, `n1` and `n2`.
+    /// Returns the first two workers, `n1` and `n2`.
     pub fn nodes(&self) -> [Node; 2] {
-        let [_, one, two] = self.all_nodes();
-        [one, two]
+        [self.worker(1), self.worker(2)]
+    }
+
+    pub(crate) fn workers(&self) -> Vec<Node> {
+        (1..=self.workers).map(|index| self.worker(index)).collect()
     }
 
     /// Returns the control plane's node and the workers.
-    pub fn all_nodes(&self) -> [Node; 3] {
-        let nodes = [(control::CONTROL_MACHINE, control::INDEX), ("n1", 1), ("n2", 2)];
-        nodes.map(|(name, index)| Node::new(&self.lab, &self.cache, name, index))
+    pub fn all_nodes(&self) -> Vec<Node> {
+        [vec![self.control_node()], self.workers()].concat()
     }
 
     /// Returns a node's address in each of the cluster's families.
@@ -133,11 +150,28 @@ impl Cluster {
         run(&mut self.control().kubectl(arguments))
     }
 
+    /// Returns true if every agent reports an encrypted path to every other node.
+    pub fn is_encrypted(&self) -> bool {
+        let output = self.kubectl(&["tartan", "peers", "--output=json"]).unwrap_or_default();
+        let peers: BTreeMap<String, Vec<Value>> = serde_json::from_str(&output).unwrap_or_default();
+        let nodes = self.all_nodes().len();
+        peers.values().flatten().filter(|peer| peer["sealed"] == true).count() == nodes * (nodes - 1)
+    }
+
+    fn control_node(&self) -> Node {
+        Node::new(&self.lab, &self.cache, control::CONTROL_MACHINE, control::INDEX)
+    }
+
+    fn worker(&self, index: u32) -> Node {
+        Node::new(&self.lab, &self.cache, &format!("n{index}"), index)
+    }
+
     fn build(&self) -> Result<()> {
         wire::create(&self.lab, self.options.layout())?;
         let control = self.control();
         control.write_scripts()?;
-        let [first, workers @ ..] = self.all_nodes();
+        let first = self.control_node();
+        let workers = self.workers();
         self.boot(&first, &CONTROL_IMAGES)?;
         thread::scope(|scope| {
             let init = scope.spawn(|| kubeadm::init(&first, &control, self.options));
@@ -145,7 +179,7 @@ impl Cluster {
             init.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(booted)
         })?;
         control.start_proxy()?;
-        parallel::each(workers.to_vec(), workers.len(), |node| kubeadm::join(&node, &control, self.options))?;
+        parallel::each(workers.clone(), workers.len(), |node| kubeadm::join(&node, &control, self.options))?;
         wait_until("all nodes have their pod ranges", CONTROLLERS_TIMEOUT, || {
             let ranges = self.kubectl(&["get", "nodes", "--output=jsonpath={.items[*].spec.podCIDR}"]);
             ranges.is_ok_and(|ranges| ranges.split_whitespace().count() == self.all_nodes().len())
@@ -154,7 +188,10 @@ impl Cluster {
         wait_until("the namespace `default` has its service account", CONTROLLERS_TIMEOUT, || {
             self.kubectl(&["get", "serviceaccount", "default"]).is_ok()
         })?;
-        Ok(fs::write(self.lab.directory().join(COMPLETE), serde_json::to_vec(&self.options)?)?)
+        Ok(fs::write(
+            self.lab.directory().join(COMPLETE),
+            serde_json::to_vec(&(self.options, self.workers))?,
+        )?)
     }
 
     fn boot(&self, node: &Node, more_images: &[&str]) -> Result<()> {

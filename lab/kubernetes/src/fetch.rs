@@ -98,26 +98,23 @@ fn current(work: &Path, directory: &Path) -> Result<()> {
 
     let images = directory.join("images");
     fs::create_dir_all(&images)?;
-    let system = |program: &Path, name: &str, tag: &str| -> Result<Image> {
-        let image = Image::new(work, &format!("{REGISTRY}/{name}:{tag}"))?;
-        image.add_program(&program.join(name))?;
-        Ok(image)
-    };
     let archive = |name: &str| images.join(format!("{name}.tar"));
-    for name in ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"] {
-        let image = system(&conda, name, &format!("v{version}"))?;
+    let save_system_image = |folder: &Path, name: &str, tag: &str| -> Result<()> {
+        let image = Image::new(work)?;
+        image.add_program(&folder.join(name))?;
         if name == "kube-proxy" {
             add_firewall_tools(&image)?;
         }
-        image.save(&[name], &archive(name))?;
+        image.save(&format!("{REGISTRY}/{name}:{tag}"), &[name], &archive(name))
+    };
+    for name in ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"] {
+        save_system_image(&conda, name, &format!("v{version}"))?;
     }
-    system(&debian, "etcd", ETCD)?.save(&["etcd"], &archive("etcd"))?;
-    system(&conda, "coredns", &format!("v{COREDNS}"))?.save(&["coredns"], &archive("coredns"))?;
-    let plain = Image::new(work, PLAIN)?;
-    plain.add_program(Path::new("/bin/busybox"))?;
-    let applets = run(Command::new("/bin/busybox").arg("--list"))?;
-    applets.lines().filter(|name| *name != "busybox").try_for_each(|name| plain.link(name, "busybox"))?;
-    plain.save(&["sh", "-c", WAIT], &archive("plain"))
+    save_system_image(&debian, "etcd", ETCD)?;
+    save_system_image(&conda, "coredns", &format!("v{COREDNS}"))?;
+    let plain = Image::new(work)?;
+    plain.add_busybox()?;
+    plain.save(PLAIN, &["sh", "-c", WAIT], &archive("plain"))
 }
 
 /// Adds this machine's `nft` and `iptables`, which kube-proxy runs.

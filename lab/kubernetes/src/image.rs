@@ -20,15 +20,21 @@ const PROGRAMS: &str = "usr/local/bin";
 
 /// An image with one layer that is being assembled.
 pub(crate) struct Image {
-    name: String,
     work: TempDir,
+}
+
+/// A name for an image's layer, with the command that its containers run by default.
+pub(crate) struct Variant<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) entrypoint: &'a [&'a str],
+    pub(crate) arguments: &'a [&'a str],
 }
 
 impl Image {
     /// Creates an image that contains only the C library and its loader. They are always included, because `ldd` misses that
     /// some Go programs need them.
-    pub(crate) fn new(parent: &Path, name: &str) -> Result<Image> {
-        let image = Image { name: name.into(), work: tempfile::tempdir_in(parent)? };
+    pub(crate) fn new(parent: &Path) -> Result<Image> {
+        let image = Image { work: tempfile::tempdir_in(parent)? };
         for directory in [PROGRAMS, "tmp", "etc"] {
             fs::create_dir_all(image.root().join(directory))?;
         }
@@ -59,8 +65,35 @@ impl Image {
         Ok(symlink(program, self.root().join(PROGRAMS).join(name))?)
     }
 
+    /// Adds the files of an archive that [`Image::save`] wrote.
+    pub(crate) fn add_image(&self, archive: &Path) -> Result<()> {
+        let work = self.work.path();
+        run(Command::new("tar")
+            .current_dir(work)
+            .args(["--extract", "--file"])
+            .arg(archive)
+            .arg("layer.tar"))?;
+        run(Command::new("tar").current_dir(self.root()).args(["--extract", "--file=../layer.tar"])).map(drop)
+    }
+
+    /// Adds BusyBox, with a link for each of its commands that the image does not have yet.
+    pub(crate) fn add_busybox(&self) -> Result<()> {
+        self.add_program(Path::new("/bin/busybox"))?;
+        for name in run(Command::new("/bin/busybox").arg("--list"))?.lines() {
+            if !self.root().join(PROGRAMS).join(name).exists() {
+                self.link(name, "busybox")?;
+            }
+        }
+        Ok(())
+    }
+
     /// Writes the image in the format of `docker save`.
-    pub(crate) fn save(self, entrypoint: &[&str], archive: &Path) -> Result<()> {
+    pub(crate) fn save(self, name: &str, entrypoint: &[&str], archive: &Path) -> Result<()> {
+        self.save_variants(&[Variant { name, entrypoint, arguments: &[] }], archive)
+    }
+
+    /// Writes one archive with an image for each variant.
+    pub(crate) fn save_variants(self, variants: &[Variant], archive: &Path) -> Result<()> {
         let work = self.work.path();
         let tar = |archive: &Path, names: &[&str]| {
             let mut command = Command::new("tar");
@@ -70,16 +103,21 @@ impl Image {
         tar(Path::new("layer.tar"), &["--directory=root", "."])?;
         let sum = run(Command::new("sha256sum").arg(work.join("layer.tar")))?;
         let layer = sum.split_whitespace().next().context("sha256sum printed nothing")?;
-        let config = json!({
-            "architecture": architecture(),
-            "os": "linux",
-            "config": {"Entrypoint": entrypoint, "Env": [format!("PATH=/{PROGRAMS}")]},
-            "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{layer}")]},
-        });
-        fs::write(work.join("config.json"), config.to_string())?;
-        let manifest = json!([{"Config": "config.json", "RepoTags": [self.name], "Layers": ["layer.tar"]}]);
-        fs::write(work.join("manifest.json"), manifest.to_string())?;
-        tar(archive, &["manifest.json", "config.json", "layer.tar"]).map(drop)
+        fs::create_dir(work.join("configs"))?;
+        let mut manifest = Vec::new();
+        for (index, Variant { name, entrypoint, arguments }) in variants.iter().enumerate() {
+            let config = json!({
+                "architecture": architecture(),
+                "os": "linux",
+                "config": {"Entrypoint": entrypoint, "Cmd": arguments, "Env": [format!("PATH=/{PROGRAMS}")]},
+                "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{layer}")]},
+            });
+            let file = format!("configs/{index}.json");
+            fs::write(work.join(&file), config.to_string())?;
+            manifest.push(json!({"Config": file, "RepoTags": [name], "Layers": ["layer.tar"]}));
+        }
+        fs::write(work.join("manifest.json"), serde_json::to_vec(&manifest)?)?;
+        tar(archive, &["manifest.json", "configs", "layer.tar"]).map(drop)
     }
 
     fn add_libraries(&self, program: &Path) -> Result<()> {
@@ -101,7 +139,8 @@ impl Image {
         fs::copy(from, to).map(drop).with_context(|| format!("cannot copy {}", from.display()))
     }
 
-    fn root(&self) -> PathBuf {
+    /// Returns the directory that becomes the image's root.
+    pub(crate) fn root(&self) -> PathBuf {
         self.work.path().join("root")
     }
 }

@@ -54,7 +54,7 @@ pub enum ProxyMode {
     Iptables,
     /// Rules of nftables
     Nftables,
-    /// No kube-proxy, and so no Services
+    /// No kube-proxy
     None,
 }
 

@@ -3,13 +3,14 @@
 //! [`Cluster`] is a kubeadm cluster, which `cargo xtask kubernetes up` starts and tests share. [`Agents`] runs agents without
 //! kubelets, against the current or an older API server. Both reach the API through a [`proxy`] that can inject delays, wrong
 //! responses and outages. A [`Node`] with a container runtime ([`Cri`]) can also run on its own. [`Cache`] holds the downloaded
-//! programs.
+//! programs. [`conformance`] runs Kubernetes' own network tests on a cluster.
 
 mod agents;
 mod cache;
 mod cgroups;
 mod cluster;
 mod command;
+pub mod conformance;
 mod control;
 pub mod cri;
 mod daemon;

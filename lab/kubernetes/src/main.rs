@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, value_parser};
 use tartan_kubernetes::proxy::{Faults, Lists, Proxy, Refusal};
-use tartan_kubernetes::{Cache, Cluster, Options, PLAIN, fetch, proxy};
+use tartan_kubernetes::{Cache, Cluster, Options, PLAIN, conformance, fetch, proxy};
 use tartan_netlab::error::{Usage, exit_code};
 use tartan_netlab::names::LabName;
 
@@ -65,6 +65,9 @@ enum Verb {
         #[command(flatten)]
         flags: FaultFlags,
     },
+    /// Run Kubernetes' sig-network and ClusterNetworkPolicy tests on a new cluster
+    #[command(override_usage = "cargo xtask conformance [OPTIONS]")]
+    Conformance(conformance::Flags),
     /// Run the fault-injecting proxy in front of an API server
     #[command(hide = true)]
     Proxy {
@@ -134,6 +137,7 @@ fn run(verb: Verb) -> Result<()> {
             let cluster = cluster.ok_or_else(|| Usage(format!("{name} is not up")))?;
             Proxy::at(&cluster.control().folder()).set(flags.into()).map(drop)
         }
+        Verb::Conformance(flags) => conformance::run(&flags),
         Verb::Proxy { listen, server, folder } => proxy::serve::run(listen, server, &folder),
     }
 }

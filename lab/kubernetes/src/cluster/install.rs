@@ -47,9 +47,7 @@ impl Cluster {
     /// # Errors
     /// Fails with `tartan`'s stderr if the command fails.
     pub fn manifest(&self, flags: &[&str]) -> Result<String> {
-        run(Command::new(crate::programs()?.join("tartan"))
-            .args(["manifest", "--set=admissionPolicy=true"])
-            .args(flags))
+        manifest(flags)
     }
 
     /// Applies objects with `kubectl`. Retries while their kind is unknown, because a CRD in the same manifest takes a moment
@@ -106,9 +104,15 @@ impl Cluster {
     /// Fails with [`Usage`] if the image is not built.
     pub fn load_image(&self, manifest: &str) -> Result<()> {
         let wanted: BTreeSet<String> = manifest.lines().filter_map(image_in).collect();
-        let (archive, nodes) = (archive()?, self.all_nodes());
-        parallel::each(nodes.to_vec(), nodes.len(), |node| load(&node, &archive, &wanted))
+        let (archive, nodes) = (image_archive()?, self.all_nodes());
+        parallel::each(nodes.clone(), nodes.len(), |node| load(&node, &archive, &wanted))
     }
+}
+
+pub(crate) fn manifest(flags: &[&str]) -> Result<String> {
+    run(Command::new(crate::programs()?.join("tartan"))
+        .args(["manifest", "--set=admissionPolicy=true"])
+        .args(flags))
 }
 
 fn load(node: &Node, archive: &Path, wanted: &BTreeSet<String>) -> Result<()> {
@@ -125,7 +129,7 @@ fn load(node: &Node, archive: &Path, wanted: &BTreeSet<String>) -> Result<()> {
 }
 
 /// Returns the path of the image archive: `$TARTAN_IMAGE`, or else the most recently built one.
-fn archive() -> Result<PathBuf> {
+pub(crate) fn image_archive() -> Result<PathBuf> {
     if let Some(archive) = std::env::var_os(IMAGE_VARIABLE) {
         return Ok(archive.into());
     }

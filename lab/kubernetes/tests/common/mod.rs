@@ -162,11 +162,7 @@ impl Shared {
     /// Waits until traffic between all nodes is encrypted.
     #[track_caller]
     pub(crate) fn wait_until_encrypted(&self) {
-        wait_until("all peers are encrypted", WAIT_TIMEOUT, || {
-            let peers = self.json(&["tartan", "peers"]);
-            let rows = peers.as_object().into_iter().flatten().flat_map(|(_, rows)| rows.as_array().unwrap());
-            rows.filter(|row| row["sealed"] == true).count() == 6
-        });
+        wait_until("all peers are encrypted", WAIT_TIMEOUT, || self.is_encrypted());
     }
 
     /// Turns encryption off, and waits until all peers use VXLAN or direct routes instead of the sleeve tunnel.

@@ -88,7 +88,7 @@ impl<'a> Traffic<'a> {
                     .to_string(),
             )
             .unwrap();
-        let [_, n1, _] = cluster.all_nodes();
+        let [n1, _] = cluster.nodes();
         let mut ways = Vec::new();
         for (address, node) in
             cluster_ips(cluster, namespace, "steady").into_iter().zip(cluster.addresses(&n1).unwrap())

@@ -119,7 +119,7 @@ fn places(cluster: &Shared, pods: &[RunningPod]) -> Vec<Place> {
         netns: pod.netns.clone(),
         is_node: false,
     };
-    let nodes = cluster.all_nodes().map(|node| Place {
+    let nodes = cluster.all_nodes().into_iter().map(|node| Place {
         name: node.name().into(),
         netns: node.netns(),
         is_node: true,

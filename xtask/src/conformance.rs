@@ -18,7 +18,7 @@ Examples:
   cargo xtask conformance -- --help            all flags";
 
 /// The Debian packages with the programs that tests run in pods.
-const POD_PACKAGES: &[&str] = &["bind9-dnsutils", "curl", "iperf", "netcat-openbsd", "wget"];
+const POD_PACKAGES: &[&str] = &["bind9-dnsutils", "curl", "netcat-openbsd", "wget"];
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]

@@ -1,4 +1,4 @@
-//! Builds the Go programs: the one with the tests, and those of the tests' pods.
+//! Builds the Go test program, and the programs that run in the tests' pods.
 
 use std::fs;
 use std::path::{Path, PathBuf};

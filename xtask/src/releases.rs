@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use crate::target::{PROGRAMS, Target};
 use crate::{dist, image, machine, run};
 
-/// Builds the missing cache entries: the programs of release 0.1.0, the programs and the image of commit 24696540, and the
-/// Debian packages of commits 54023dff and 24696540.
+/// Builds the missing cache entries: the programs of releases 0.1.0 and 0.3.0, the programs and the image of commit 24696540,
+/// and the Debian packages of commits 54023dff and 24696540.
 ///
 /// # Errors
 /// Fails if a commit cannot be checked out or built.
@@ -20,7 +20,9 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         package(source, &source.join("target/try"), "0.1.0", to)
     })?;
     unpack_programs(&machine::cache("tartan-releases")?.join("54023dff"))?;
-    for (name, commit, profile) in [("0.1.0", "1dd1ae1", "release"), ("24696540", "24696540", "try")] {
+    let builds =
+        [("0.1.0", "1dd1ae1", "release"), ("24696540", "24696540", "try"), ("0.3.0", "cd32f305", "try")];
+    for (name, commit, profile) in builds {
         build_once(root, name, commit, |source, to| {
             build(source, profile)?;
             let built = source.join("target").join(profile);

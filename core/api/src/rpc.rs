@@ -121,8 +121,10 @@ pub enum Request {
     /// Like [`Request::Plan`], but predicts only traffic outages, which is much faster. Returns a list of
     /// [`crate::verb::ConditionRow`].
     Outages { objects: Vec<Object> },
-    /// Writes objects to the store. Returns a list of [`crate::verb::Applied`].
+    /// Writes objects to the store as one change. Returns a list of [`crate::verb::Applied`].
     Apply { objects: Vec<Object> },
+    /// Like [`Request::Apply`], but then deletes objects in the same change. The answer omits those that do not exist.
+    Change { objects: Vec<Object>, deleted: Vec<(ObjectKind, String)> },
     /// Waits until every live agent has applied the store's current contents to its kernel. Returns null.
     Wait,
     /// Like [`Request::Wait`], but returns the names of the nodes that have not confirmed because they are down.

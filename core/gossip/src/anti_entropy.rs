@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use crate::env::Sender;
 use crate::life::Peer;
 use crate::mesh::Mesh;
-use crate::records::Record;
 use crate::rumor::Spread;
 use crate::wire::{Changes, Message};
 use crate::{Moment, Output};
@@ -205,14 +204,8 @@ impl Mesh {
 
     /// Sends the given items to another node, as many as fit into one message. Later comparisons transfer the rest.
     fn push(&mut self, to: Sender, items: &BTreeSet<u64>) {
-        let Changes { facts, records } = self.changes_where(|_, item| items.contains(&item));
-        let mut total = 0;
-        let fits = |record: &Record| {
-            let is_first = total == 0;
-            total += record.size();
-            is_first || total <= MAX_CONTENTS
-        };
-        let records = records.into_iter().take_while(fits).collect();
+        let facts = self.ring.table.facts_where(|_, item| items.contains(&item));
+        let records = self.records.whole_changes(items, MAX_CONTENTS, self.env.now.wall_ms);
         self.env.reply(to, Message::Push(Changes { facts, records }));
     }
 

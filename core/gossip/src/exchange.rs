@@ -23,6 +23,9 @@ pub enum Input {
         /// The new value, of at most [`crate::MAX_VALUE`] bytes. `None` deletes the record.
         value: Option<Vec<u8>>,
     },
+    /// Writes or deletes objects as one change, which other nodes receive in one message. Writes nothing if a record exceeds
+    /// a limit.
+    PutAll(BTreeMap<String, Option<Vec<u8>>>),
     /// Requests a ring number, which stands for one address block in each pool. The answer comes when a number is available.
     Claim {
         /// Identifies the answer to this request.

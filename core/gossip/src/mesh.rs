@@ -143,7 +143,10 @@ impl Mesh {
             Input::Message(from, bytes) => self.hear(from, &bytes),
             Input::Addresses(addresses) => self.ring.set_addresses(addresses, &mut self.env),
             Input::Contacts(contacts) => self.set_contacts(contacts),
-            Input::Put { key, value } => self.records.put(key, value, self.own.node, &mut self.env),
+            Input::Put { key, value } => {
+                self.records.put([(key, value)].into(), self.own.node, &mut self.env)
+            }
+            Input::PutAll(records) => self.records.put(records, self.own.node, &mut self.env),
             Input::Claim { ticket, wanted, below } => self.ring.claim(Claim { ticket, wanted, below }),
             Input::Release(number) => self.ring.release(number, &mut self.env),
             Input::Guests(guests) => {

@@ -24,6 +24,8 @@ const BLOCKS: &str = "block/";
 const MAX_KEY: usize = 512 - SAVED.len();
 /// Maximum number of records, not counting tombstones.
 const MAX_RECORDS: usize = 100_000;
+/// Maximum size in bytes of the keys and values of one change.
+const MAX_CHANGE: usize = 1 << 20;
 /// Maximum number of tombstones. Beyond this limit the oldest are evicted, those of node entries before those of user objects.
 const MAX_DELETIONS: usize = 100_000;
 /// How long tombstones are kept, so that a node that missed a deletion does not restore the record. Node entries need less time
@@ -152,20 +154,35 @@ impl Records {
         self.outdated.keys().map(String::as_str)
     }
 
-    /// Writes a record with `node` as its author, or deletes the record if `value` is `None`.
-    pub(crate) fn put(&mut self, key: String, value: Option<Vec<u8>>, node: NodeId, env: &mut Env) {
-        if !is_storable(&key, value.as_deref()) || value.is_some() && !self.has_room_for(&key) {
+    /// Writes records with `node` as their author, and deletes those whose value is `None`. The records get the same timestamp,
+    /// which marks them as one change. A change that exceeds [`MAX_CHANGE`] is split.
+    pub(crate) fn put(&mut self, records: BTreeMap<String, Option<Vec<u8>>>, node: NodeId, env: &mut Env) {
+        let added = records.iter().filter(|(key, value)| value.is_some() && !self.has_value(key)).count();
+        let has_room = self.versions.len() - self.deletions.len() + added <= MAX_RECORDS;
+        if !has_room || !records.iter().all(|(key, value)| is_storable(key, value.as_deref())) {
             env.drops.limit += 1;
             return;
         }
+        let mut stamp = Stamp { ms: env.now.wall_ms.max(self.latest_ms + 1), node };
+        let mut size = 0;
+        for (key, value) in records {
+            if size > MAX_CHANGE {
+                stamp.ms += 1;
+                size = 0;
+            }
+            size += key.len() + value.as_ref().map_or(0, Vec::len);
+            self.put_one(key, value, stamp, env);
+        }
+    }
+
+    fn put_one(&mut self, key: String, value: Option<Vec<u8>>, stamp: Stamp, env: &mut Env) {
         let known = self.versions.get(&key);
         if known.and_then(|version| version.value.as_ref()) != value.as_ref() {
             let base = known.map_or(Stamp::NEVER, |version| version.stamp);
-            let ms = env.now.wall_ms.max(self.latest_ms + 1);
             let deleted_ms = if value.is_none() { env.now.wall_ms } else { 0 };
             env.write(if is_entry(&key) { Writes::Now } else { Writes::Durable });
             env.rumors.add_key(&key, env.now.moment);
-            let version = Version { value: value.clone(), stamp: Stamp { ms, node }, base, deleted_ms };
+            let version = Version { value: value.clone(), stamp, base, deleted_ms };
             self.conflicts.remove(&key);
             self.set(key.clone(), version);
         }
@@ -359,6 +376,33 @@ impl Records {
         };
         let wanted = self.versions.iter().filter(is_wanted);
         wanted.map(|(key, version)| record(key, version, now_ms)).collect()
+    }
+
+    /// Returns the records with these hashes, and the other records of their changes, the oldest first. Returns at least one
+    /// change, and otherwise at most `most` bytes.
+    pub(crate) fn whole_changes(&self, items: &BTreeSet<u64>, most: usize, now_ms: u64) -> Vec<Record> {
+        let mut changes: BTreeMap<Stamp, Vec<Record>> = BTreeMap::new();
+        for (key, version) in &self.versions {
+            let (_, hash) = item(key, version.stamp);
+            if items.contains(&hash) {
+                changes.insert(version.stamp, Vec::new());
+            }
+        }
+        for (key, version) in &self.versions {
+            if let Some(records) = changes.get_mut(&version.stamp) {
+                records.push(record(key, version, now_ms));
+            }
+        }
+        let mut all = Vec::new();
+        let mut total = 0;
+        for records in changes.into_values() {
+            total += records.iter().map(Record::size).sum::<usize>();
+            if total > most && !all.is_empty() {
+                break;
+            }
+            all.extend(records);
+        }
+        all
     }
 
     /// Returns the first of `buckets` whose records total at most `most` bytes. The first bucket is always included.

@@ -96,6 +96,29 @@ impl Members {
     }
 }
 
+/// Comparisons of digests miss some buckets, and a node asks for a limited number of records at once.
+#[test]
+fn a_change_arrives_whole_after_its_gossip_was_lost() {
+    const SIZE: usize = 5000;
+    let mut members = Members::new();
+    for (value, expected) in [(Some(vec![1]), SIZE), (None, 0)] {
+        let records = (0..SIZE).map(|number| (format!("policy/shop/p{number}"), value.clone()));
+        members.is_cut = true;
+        members.input(0, Input::PutAll(records.collect()));
+        members.run(SECOND / 5);
+        members.is_cut = false;
+        let end = members.now + 60 * SECOND;
+        loop {
+            members.run(SECOND / 100);
+            let counts = Vec::from_iter(members.nodes.iter().map(|node| node.records("policy/").count()));
+            assert!(counts.iter().all(|count| [0, SIZE].contains(count)) && members.now < end, "{counts:?}");
+            if counts.iter().all(|count| *count == expected) {
+                break;
+            }
+        }
+    }
+}
+
 /// Delivers the messages twice to a new node. Returns the node's state, and whether the second delivery changed any record.
 fn listen(messages: &[(u8, Vec<u8>)], now: Duration) -> Knowledge {
     let mut listener = Mesh::new(own(NODES), Start::Join(charter()), [NODES; 32], at(now)).unwrap();

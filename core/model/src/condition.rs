@@ -78,7 +78,8 @@ codes! {
     }
     Warning {
         AttachmentChanged, AuthorizerNameTaken, BgpFilterBypassed, BgpGatewayOffLink, BgpPasswordUnreadable,
-        BgpPeerWithoutEffect, BorrowedAddressUnprotected, CalicoApiUnavailable, ContainerLabelsUnknown,
+        BgpPeerWithoutEffect, BorrowedAddressUnprotected, CalicoApiUnavailable, ChangeIncomplete,
+        ContainerLabelsUnknown,
         ContainerNameShared, ContainersStayedDown, DenialLogUnavailable, DnsAnswersMissed, DnsResolverNotTrusted,
         DockerDnsNotSet, DockerNetworkDiffers,
         DockerNetworksNotIsolated, DockerUnreachable, EgressToNodeNotJudged, FamilyWithoutPool,

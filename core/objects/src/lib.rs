@@ -6,6 +6,7 @@ pub mod admin_policy;
 pub mod apiserver;
 mod bgp;
 pub mod calico;
+pub mod change;
 pub mod cluster_policy;
 pub mod core_v1;
 pub mod endpoint;

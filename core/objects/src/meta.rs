@@ -59,6 +59,9 @@ pub struct Annotations {
         skip_serializing_if = "Option::is_none"
     )]
     pub applied_from: Option<Source>,
+    /// The change that last wrote the policy, as a [`crate::change::ChangeMark`].
+    #[serde(rename = "tartan.dev/change", default, skip_serializing_if = "Option::is_none")]
+    pub change: Option<String>,
     /// The metadata that the user wrote, in an object that Calico has stored. Parsing a Calico object removes it.
     #[serde(rename = "projectcalico.org/metadata", default, skip_serializing_if = "Option::is_none")]
     pub calico_metadata: Option<String>,

@@ -14,6 +14,7 @@ pub enum EarlierBuild {
     /// A commit between releases 0.1.0 and 0.2.0, which has all four presets.
     FourPresets,
     Release0_2,
+    Release0_3,
 }
 
 /// The names of a build's directories in the cache.
@@ -28,6 +29,7 @@ impl EarlierBuild {
             EarlierBuild::Release0_1 => Folders { programs: "0.1.0", package: "0.1.0" },
             EarlierBuild::FourPresets => Folders { programs: "54023dff", package: "54023dff" },
             EarlierBuild::Release0_2 => Folders { programs: "24696540", package: "24696540-package" },
+            EarlierBuild::Release0_3 => Folders { programs: "0.3.0", package: "0.3.0" },
         }
     }
 
@@ -36,7 +38,7 @@ impl EarlierBuild {
         cached(self.folders().programs, "tartand")
     }
 
-    /// Returns the directory with the Debian package. Release 0.1.0 has none.
+    /// Returns the directory with the Debian package. Releases 0.1.0 and 0.3.0 have none in the cache.
     pub fn package(self) -> Option<PathBuf> {
         cached(self.folders().package, PACKAGE)
     }

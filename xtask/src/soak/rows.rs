@@ -50,6 +50,9 @@ const ROWS: &[Row] = &[
     row("forecasts", "200 random changes of policies: `plan` predicts the effect on packets and connections")
         .of("policy", "predictions::")
         .with("TARTAN_FORECASTS", "200"),
+    row("changes", "51 seeded changes of 32 policies in SQLite, etcd and a mesh: no packet leaks or is lost")
+        .of("policy", "atomic::changes_neither")
+        .with("TARTAN_CHANGES", "17"),
     row("promises", "100 seeded mixes of features and faults: security holds, and reports are true")
         .of("promises", "guarantees_hold")
         .with("TARTAN_PROMISE_SEEDS", "100"),

@@ -86,11 +86,29 @@ pub(crate) fn of_kind(
 }
 
 fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> Result<()> {
-    let (mut deleted, mut failed) = (Vec::new(), None);
     let names: Vec<(ObjectKind, String)> =
         objects.iter().map(|object| (object.kind(), object.name())).collect();
     prompt.confirm(|| consequences(agent, &names))?;
+    let deleted: Vec<Applied> =
+        match agent.ask(&Request::Change { objects: Vec::new(), deleted: names.clone() }) {
+            Err(error) if is_unknown_request(&error) => return one_by_one(shared, agent, &names),
+            answer => answer?,
+        };
+    // The answer has the order of the request.
+    let mut rows = deleted.iter().peekable();
     for (kind, name) in &names {
+        if rows.next_if(|row| row.kind == *kind && row.name == *name).is_none() {
+            say(format_args!("{kind} {name} does not exist"));
+        }
+    }
+    shared.show(&deleted, || deleted.iter().map(table::applied).collect())
+}
+
+/// Deletes objects through an older agent, which cannot make them one change.
+fn one_by_one(shared: &Shared, agent: &Agent, names: &[(ObjectKind, String)]) -> Result<()> {
+    let mut deleted = Vec::new();
+    let mut failed = None;
+    for (kind, name) in names {
         match agent.ask::<Applied>(&Request::Delete { kind: *kind, name: name.clone() }) {
             Ok(applied) => deleted.push(applied),
             Err(error) if is_not_found(&error) || lacks_service_support(&error) => {

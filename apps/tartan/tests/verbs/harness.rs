@@ -213,6 +213,7 @@ fn rejection_by_release_0_1_0(request: &Request) -> Option<Failure> {
         {
             "data did not match any variant of untagged enum Object at line 1 column 300"
         }
+        Request::Change { .. } => "unknown variant `change`, expected one of `add`, `del`",
         Request::Delete { kind, .. } if *kind == service => {
             "unknown variant `Service`, expected one of `ClusterNetwork`, `NetworkPolicy`, `Namespace`, `Pod`, \
              `ServiceAccount` at line 1 column 27"
@@ -448,6 +449,10 @@ fn answer(request: &Request, healthy: bool) -> Value {
         Request::Leave(_) => json!({"node": "n1", "pods": [], "store": null,
             "blocks": [{"network": "default", "block": "10.244.1.0/24"}]}),
         Request::Delete { kind, name } => json!({"kind": kind, "name": name, "action": "deleted"}),
+        Request::Change { deleted, .. } => deleted
+            .iter()
+            .map(|(kind, name)| json!({"kind": kind, "name": name, "action": "deleted"}))
+            .collect(),
         Request::Wait | Request::Restart | Request::MeshConnect { .. } => Value::Null,
         Request::MeshStatus => json!({
             "mesh": "0123456789abcdef0123456789abcdef", "founder": "n1", "founded": "2026-11-23T22:59:32Z",

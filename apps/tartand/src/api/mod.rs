@@ -9,7 +9,6 @@ mod observer;
 mod outages;
 mod test_packet;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -36,7 +35,9 @@ use crate::api::confirmation::AbsentNodes;
 use crate::api::flow_keeper::FlowKeeper;
 use crate::api::flows::FlowQueries;
 use crate::api::test_packet::TestPacket;
-use crate::cluster::{ClusterBackend, LeaveRequest, Members, MeshControl, RemoveNodeError, Unconfirmed};
+use crate::cluster::{
+    ClusterBackend, Edit, LeaveRequest, Members, MeshControl, RemoveNodeError, Unconfirmed,
+};
 use crate::config::Config;
 use crate::containers::Containers;
 use crate::event::{Event, Inbox};
@@ -163,11 +164,11 @@ impl SocketApi {
             Request::Macs => self.ask(Needs::NOTHING, |view| Ok(view.macs())),
             Request::Plan { mut objects } => {
                 // While the store is unreachable, the plan is for the objects as they are written.
-                objects.iter_mut().for_each(|object| drop(self.complete(object)));
+                objects.iter_mut().for_each(|object| drop(self.complete(object, &[])));
                 Ok(ok(&self.plan(objects)?))
             }
             Request::Outages { mut objects } => {
-                objects.iter_mut().for_each(|object| drop(self.complete(object)));
+                objects.iter_mut().for_each(|object| drop(self.complete(object, &[])));
                 Ok(ok(&self.outages(objects)?))
             }
             Request::Unmatched { objects } => Ok(ok(&self.unmatched(objects)?)),
@@ -182,7 +183,8 @@ impl SocketApi {
                 let results = health::check(targets)?;
                 self.ask_with_members(Needs::STATUS, |view, members| Ok(view.connectivity(results, members)))
             }
-            Request::Apply { objects } => Ok(ok(&self.apply(objects)?)),
+            Request::Apply { objects } => Ok(ok(&self.apply(objects, &[])?)),
+            Request::Change { objects, deleted } => Ok(ok(&self.apply(objects, &deleted)?)),
             Request::Get { kind, name } => Ok(ok(&self.get(kind, name.as_deref())?)),
             Request::Delete { kind, name } => Ok(ok(&self.delete(kind, name)?)),
             Request::Wait => self.wait_for_all().map(|_| ok(&())),
@@ -410,50 +412,49 @@ impl SocketApi {
         self.answer(Needs::NOTHING, move |view| Ok(view.password_test(&found)))
     }
 
-    fn apply(&self, objects: Vec<Object>) -> Result<Vec<Applied>, Failure> {
-        // The checks depend on recorded settings, such as `authentication`. If the store is down, storing fails below.
-        let mut completed = objects.clone();
-        completed.iter_mut().for_each(|object| drop(self.complete(object)));
+    fn apply(&self, objects: Vec<Object>, deleted: &[(ObjectKind, String)]) -> Result<Vec<Applied>, Failure> {
+        // The checks depend on recorded settings, such as `authentication`.
+        let mut completed = Vec::new();
+        for mut object in objects {
+            self.complete(&mut object, &completed)?;
+            completed.push(object);
+        }
         let proposal = NetworkProposal::new(&completed)?;
         if !proposal.is_empty() {
             self.answer(Needs::NOTHING, move |view| {
                 proposal.conflict(view).map(invalid).map_or(Ok(()), Err)
             })?;
         }
-        // Nothing is stored if a Service is refused.
-        self.complete_services(&mut completed)?;
-        // The addresses of Services depend on networks and pools, so those are stored first.
-        let is_service = |object: &Object| matches!(object, Object::Policy(PolicyObject::Service(_)));
-        let has_pools = objects.iter().any(|object| object.kind() == ObjectKind::IpPool);
-        let (services, others): (Vec<_>, Vec<_>) =
-            objects.into_iter().enumerate().partition(|(_, it)| is_service(it));
-        let mut rows: BTreeMap<usize, Applied> = BTreeMap::new();
-        for (positions, objects) in
-            [others, services].map(|all| all.into_iter().unzip::<_, _, Vec<_>, Vec<_>>())
-        {
-            rows.extend(positions.into_iter().zip(self.store(objects)?));
-        }
+        let has_pools = completed.iter().any(|object| object.kind() == ObjectKind::IpPool);
+        let deleted = deleted.iter().filter_map(|(kind, name)| ObjectKey::new(*kind, name));
+        let rows = self.store(completed, deleted.collect())?;
         if has_pools {
             for service in
                 self.answer(Needs::NOTHING, |view| Ok(query::waiting_services(view.state.world())))?
             {
                 // `status` reports a Service that still lacks an address.
-                self.store(vec![Object::Policy(PolicyObject::Service(service))]).ok();
+                self.store(vec![Object::Policy(PolicyObject::Service(service))], Vec::new()).ok();
             }
         }
-        Ok(rows.into_values().collect())
+        Ok(rows)
     }
 
-    fn store(&self, mut objects: Vec<Object>) -> Result<Vec<Applied>, Failure> {
+    fn store(&self, mut objects: Vec<Object>, deleted: Vec<ObjectKey>) -> Result<Vec<Applied>, Failure> {
         self.complete_services(&mut objects)?;
-        let apply = |object: &mut Object| {
-            self.complete(object)?;
-            let action = self.cluster.put(object)?;
-            Ok(applied(object.kind(), object.name(), action))
-        };
-        let applied = objects.iter_mut().map(apply).collect::<Result<Vec<Applied>, Failure>>()?;
+        let puts = objects.iter().map(|object| Edit::Put(object.clone().into()));
+        let edits = puts.chain(deleted.iter().cloned().map(Edit::Delete)).collect();
+        let actions = self.cluster.write(edits, &|key| self.remembers(key))?;
+        let mut rows = Vec::new();
+        for (key, action) in objects.iter().map(Object::key).chain(deleted).zip(actions) {
+            rows.extend(action.map(|action| applied(key.kind, key.name.to_string(), action)));
+        }
         self.wait_until_current(objects);
-        Ok(applied)
+        Ok(rows)
+    }
+
+    fn remembers(&self, key: &ObjectKey) -> bool {
+        let key = key.clone();
+        self.answer(Needs::NOTHING, move |view| Ok(view.remembers(&key))) == Ok(true)
     }
 
     /// Waits until the event loop has received the written objects that can affect the node's conditions, so that later
@@ -486,6 +487,9 @@ impl SocketApi {
 
     /// Assigns addresses and node ports to the Services among the objects.
     fn complete_services(&self, objects: &mut [Object]) -> Result<(), Failure> {
+        // The addresses of Services depend on the networks and pools of the same change.
+        let is_network = |object: &&Object| matches!(object, Object::ClusterNetwork(_) | Object::IpPool(_));
+        let networks: Vec<Object> = objects.iter().filter(is_network).cloned().collect();
         let mut services: Vec<&mut Service> = (objects.iter_mut())
             .filter_map(|object| {
                 if let Object::Policy(PolicyObject::Service(service)) = object { Some(service) } else { None }
@@ -494,7 +498,10 @@ impl SocketApi {
         let mut copies: Vec<Service> = services.iter().map(|service| (**service).clone()).collect();
         if !copies.is_empty() {
             let completed = self.answer(Needs::NOTHING, move |view| {
-                query::complete_services(view.state.world(), &mut copies, unix_micros() / 1000)
+                let predicted =
+                    if networks.is_empty() { None } else { Some(view.predict(&networks, None)?.after) };
+                let world = predicted.as_deref().unwrap_or(view.state.world());
+                query::complete_services(world, &mut copies, unix_micros() / 1000)
                     .map(|()| copies)
                     .map_err(invalid)
             })?;
@@ -504,7 +511,8 @@ impl SocketApi {
     }
 
     /// Fills in the settings of a ClusterNetwork that are chosen at its first write, keeping those already stored.
-    fn complete(&self, object: &mut Object) -> Result<(), Failure> {
+    /// `earlier` are the objects that precede it in the same change.
+    fn complete(&self, object: &mut Object, earlier: &[Object]) -> Result<(), Failure> {
         let name = object.name();
         let Object::ClusterNetwork(network) = object else { return Ok(()) };
         let stored = match self.cluster.get(ObjectKind::ClusterNetwork, Some(&name)) {
@@ -517,7 +525,7 @@ impl SocketApi {
         });
         network.complete(stored);
         network.record_defaults(stored);
-        let default = if stored.is_none() { self.default_authentication()? } else { None };
+        let default = if stored.is_none() { self.default_authentication(earlier)? } else { None };
         network.record_authentication(stored, default);
         if stored.is_none() && !self.cluster.reports_own_pods() {
             network.spec.services.get_or_insert(true);
@@ -526,11 +534,12 @@ impl SocketApi {
     }
 
     /// Returns the authentication that a new network records. Further networks follow the existing ones.
-    fn default_authentication(&self) -> Result<Option<Authentication>, Failure> {
+    fn default_authentication(&self, earlier: &[Object]) -> Result<Option<Authentication>, Failure> {
         if self.cluster.kind() != "etcd" {
             return Ok(None);
         }
-        let stored = self.cluster.get(ObjectKind::ClusterNetwork, None)?;
+        let mut stored = self.cluster.get(ObjectKind::ClusterNetwork, None)?;
+        stored.extend(earlier.iter().filter(|object| object.kind() == ObjectKind::ClusterNetwork).cloned());
         let mode = |object: &Object| {
             if let Object::ClusterNetwork(it) = object { it.spec.authentication } else { None }
         };
@@ -549,11 +558,7 @@ impl SocketApi {
     }
 
     fn delete(&self, kind: ObjectKind, name: String) -> Result<Applied, Failure> {
-        let is_remembered = || {
-            let Some(key) = ObjectKey::new(kind, &name) else { return false };
-            self.answer(Needs::NOTHING, move |view| Ok(view.remembers(&key))) == Ok(true)
-        };
-        self.cluster.delete(kind, &name, &is_remembered)?;
+        self.cluster.delete(kind, &name, &|key| self.remembers(key))?;
         Ok(applied(kind, name, Action::Deleted))
     }
 

@@ -9,7 +9,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::cluster::{Proposal, Verdict};
+use crate::cluster::entry::not_found;
+use crate::cluster::{Edit, IsRemembered, Proposal, Verdict};
 use serde::{Deserialize, Serialize};
 use tartan_api::mesh::MeshStatus;
 use tartan_api::rpc::Failure;
@@ -19,7 +20,7 @@ use tartan_decide::{Claim, Loan, Update};
 use tartan_model::{AttachmentKey, Cidr, Name, NetworkName, Node, NodeCondition, NodeId, ProtocolNumber};
 use tartan_objects::calico::IpPool;
 use tartan_objects::endpoint::PublishedEndpoint;
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use thiserror::Error;
 
 pub use tartan_gossip::Note as ClusterNote;
@@ -30,6 +31,12 @@ pub use tartan_gossip::Note as ClusterNote;
 pub enum ClusterEvent {
     /// A change of the cluster's state.
     Update(Update),
+    /// Changes of objects that must reach the kernel together.
+    Objects(Vec<Update>),
+    /// A change of a policy in Kubernetes, which more changes of the same command may follow.
+    PolicyUpdate(Update),
+    /// The complete list of changes that are enforced although parts of them are missing, as one message each.
+    IncompleteChanges(Vec<String>),
     /// A network that has not been checked against the cluster yet, or `None` if it was deleted.
     ProposedNetwork(NetworkName, Option<Proposal>),
     /// An IPPool that has not been checked against the cluster yet, or `None` if it was deleted.
@@ -312,14 +319,27 @@ pub trait ClusterBackend: Send + Sync {
         Ok(None)
     }
 
-    /// Creates or replaces an object.
-    fn put(&self, object: &Object) -> Result<Action, Failure>;
+    /// Writes several objects as one change. Returns the effect of each edit, or `None` if its object does not exist.
+    ///
+    /// # Errors
+    /// Fails if the store is unreachable, or cannot hold an object.
+    fn write(
+        &self,
+        edits: Vec<Edit>,
+        is_remembered: IsRemembered<'_>,
+    ) -> Result<Vec<Option<Action>>, Failure>;
 
-    /// Deletes an object. `is_remembered` returns true if the store has lost the object but agents still have it.
+    /// Deletes one object.
     ///
     /// # Errors
     /// Fails if the object does not exist, or if the store is unreachable.
-    fn delete(&self, kind: ObjectKind, name: &str, is_remembered: &dyn Fn() -> bool) -> Result<(), Failure>;
+    fn delete(&self, kind: ObjectKind, name: &str, is_remembered: IsRemembered<'_>) -> Result<(), Failure> {
+        let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
+        if self.write(vec![Edit::Delete(key)], is_remembered)?.contains(&None) {
+            return Err(not_found(kind, name));
+        }
+        Ok(())
+    }
 
     /// Waits until every running agent's kernel reflects the store. Returns the nodes that did not confirm this.
     ///

@@ -3,6 +3,7 @@
 mod admission;
 mod backend;
 mod barrier;
+mod edits;
 mod entry;
 mod gossip;
 mod health;
@@ -12,6 +13,7 @@ pub mod kube;
 pub mod kv;
 mod leave;
 mod monitor;
+mod policy_queue;
 mod published;
 mod separate;
 mod servers;
@@ -31,18 +33,23 @@ pub use backend::{
     EventSink, IdentityTaken, KnownNode, KnownNodes, KubeFindings, LeaveDecision, Members, MeshControl,
     MeshCounters, MeshDrops, NodeHealth, OwnEntry, RemoveNodeError, Unconfirmed,
 };
+pub use edits::{Edit, IsRemembered};
 pub use leave::LeaveRequest;
 pub use start::start;
 
 use crate::installation::Installation;
-use crate::state::NodeState;
+use crate::state::{NodeState, unix_millis};
 use barrier::Barriers;
 use health::OwnHealth;
 use leave::LeaveProcess;
+use policy_queue::PolicyQueue;
 use published::Published;
 
 /// Interval at which the agent rechecks a network change that is held because it would cause an outage.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How long an agent waits for the next part of a change. After that, it enforces the parts that it has.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why the agent exits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +67,8 @@ pub struct ClusterSync {
     backend: Arc<dyn ClusterBackend>,
     connection: Result<(), String>,
     unreadable: Vec<String>,
+    incomplete_changes: Vec<String>,
+    policy_queue: PolicyQueue,
     /// A summary of the entries that the store has lost and that the agent keeps in memory, and the time of detection.
     remembered: Option<(String, Instant)>,
     node: Published<Node>,
@@ -88,6 +97,8 @@ impl ClusterSync {
             backend,
             connection: Err("not connected yet".into()),
             unreadable: Vec::new(),
+            incomplete_changes: Vec::new(),
+            policy_queue: PolicyQueue::new(unix_millis()),
             remembered: None,
             node: Published::default(),
             health: OwnHealth::default(),
@@ -116,6 +127,13 @@ impl ClusterSync {
                     self.review(state);
                 }
             }
+            ClusterEvent::Objects(updates) => {
+                for update in updates {
+                    state.apply(update);
+                }
+            }
+            ClusterEvent::PolicyUpdate(update) => self.policy_queue.push(update, now, unix_millis()),
+            ClusterEvent::IncompleteChanges(messages) => self.incomplete_changes = messages,
             ClusterEvent::ProposedNetwork(name, proposal) => {
                 self.admission.propose(name, proposal, state);
                 if state.world().local.in_sync() {
@@ -183,8 +201,11 @@ impl ClusterSync {
         }
     }
 
-    /// Rechecks network changes that await confirmation, if that is due, and schedules the next check.
+    /// Applies the queued policies, and rechecks network changes that await confirmation, if either is due.
     pub(crate) fn review_held(&mut self, state: &mut NodeState, now: Instant) {
+        for update in self.policy_queue.take_due(now) {
+            state.apply(update);
+        }
         if self.review_at.take_if(|at| *at <= now).is_some() {
             self.review(state);
         }
@@ -352,7 +373,8 @@ impl ClusterSync {
 
     /// Returns the next time at which the event loop must run for this component.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        [self.barriers.deadline(), self.leave.as_ref().map(LeaveProcess::deadline), self.review_at]
+        let leave = self.leave.as_ref().map(LeaveProcess::deadline);
+        [self.barriers.deadline(), leave, self.review_at, self.policy_queue.deadline()]
             .into_iter()
             .flatten()
             .min()

@@ -28,6 +28,8 @@ impl Monitored for ClusterSync {
         if !out.includes(Severity::Warning) {
             return;
         }
+        out.add_each(Code::ChangeIncomplete, self.incomplete_changes.iter().cloned());
+        out.add_each(Code::ChangeIncomplete, self.policy_queue.incomplete());
         for reason in &self.findings.unused_objects {
             out.add(
                 Code::UnusedObjectNotUnderstood,

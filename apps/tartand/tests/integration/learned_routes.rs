@@ -16,7 +16,9 @@ use tartan_rib::{Bounds, Candidate, Preference, Source, Update};
 use tartan_sim::{FakeAuthorizer, FakeTunnel};
 use tartand::agent::{Agent, Parts};
 use tartand::api::SocketApi;
-use tartand::cluster::{ClusterBackend, ClusterCommand, ClusterEvent, KnownNodes, Members, RemoveNodeError};
+use tartand::cluster::{
+    ClusterBackend, ClusterCommand, ClusterEvent, Edit, IsRemembered, KnownNodes, Members, RemoveNodeError,
+};
 use tartand::event::{Event, Inbox};
 use tartand::installation::Installation;
 use tartand::kernel::UplinkConfig;
@@ -63,11 +65,8 @@ impl ClusterBackend for EmptyCluster {
     fn get(&self, _: ObjectKind, _: Option<&str>) -> Result<Vec<Object>, Failure> {
         Ok(Vec::new())
     }
-    fn put(&self, _: &Object) -> Result<Action, Failure> {
-        Ok(Action::Unchanged)
-    }
-    fn delete(&self, _: ObjectKind, _: &str, _: &dyn Fn() -> bool) -> Result<(), Failure> {
-        Ok(())
+    fn write(&self, edits: Vec<Edit>, _: IsRemembered<'_>) -> Result<Vec<Option<Action>>, Failure> {
+        Ok(vec![None; edits.len()])
     }
     fn wait_for_all(&self) -> Result<tartand::cluster::Unconfirmed, Failure> {
         Ok(tartand::cluster::Unconfirmed::default())

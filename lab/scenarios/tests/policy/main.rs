@@ -8,6 +8,7 @@
     reason = "a test that cannot go on stops"
 )]
 
+mod atomic;
 mod cast;
 mod objects;
 mod predictions;

@@ -5,7 +5,9 @@ use tartan_api::verb::{Action, LeaveResult};
 use tartan_decide::Update;
 use tartan_model::NodeId;
 use tartan_objects::object::{Object, ObjectKind};
-use tartand::cluster::{ClusterBackend, ClusterCommand, Degradations, KnownNodes, Members, RemoveNodeError};
+use tartand::cluster::{
+    ClusterBackend, ClusterCommand, Degradations, Edit, IsRemembered, KnownNodes, Members, RemoveNodeError,
+};
 
 use super::MemoryCluster;
 use super::state::{Reachability, Write};
@@ -76,18 +78,21 @@ impl ClusterBackend for Connection {
         }
     }
 
-    fn put(&self, object: &Object) -> Result<Action, Failure> {
-        self.check_reachable()?;
-        self.cluster.state().put_object(object)
-    }
-
-    fn delete(&self, kind: ObjectKind, name: &str, _: &dyn Fn() -> bool) -> Result<(), Failure> {
+    fn write(&self, edits: Vec<Edit>, _: IsRemembered<'_>) -> Result<Vec<Option<Action>>, Failure> {
         self.check_reachable()?;
         let mut state = self.cluster.state();
-        let is_it = |object: &Object| object.kind() == kind && object.name() == name;
-        let key = state.objects.iter().find(|(_, object)| is_it(object)).map(|(key, _)| key.clone());
-        state.remove(&key.ok_or_else(|| not_found(kind, name))?);
-        Ok(())
+        let mut actions = Vec::new();
+        for edit in edits {
+            match edit {
+                Edit::Put(object) => actions.push(Some(state.put_object(&object)?)),
+                Edit::Delete(key) => {
+                    let key = key.into();
+                    actions.push(state.objects.contains_key(&key).then_some(Action::Deleted));
+                    state.remove(&key);
+                }
+            }
+        }
+        Ok(actions)
     }
 
     /// Starts a barrier, and fails until every live agent has acknowledged it. The simulation has no threads, so this call

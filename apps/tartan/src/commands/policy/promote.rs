@@ -1,18 +1,21 @@
 //! `tartan policy promote`: replaces the staged policies by enforced ones.
 
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use tartan_api::rpc::Request;
 use tartan_api::verb::Applied;
 use tartan_flows::suggest::CALICO_SUFFIX;
+use tartan_objects::change::{CHANGE_ANNOTATION, ChangeMark};
 use tartan_objects::object::{self, Object, ObjectKind, PolicyObjectKind};
 
 use crate::args::PromoteArgs;
 use crate::client::agent::{Agent, is_not_found};
 use crate::client::fleet::agent;
 use crate::client::kubectl::{Kubectl, text};
+use crate::client::older_agent::is_unknown_request;
 use crate::client::target::Shared;
 use crate::commands::flows::{Breakage, cut_host_connections};
 use crate::output::{say, table};
@@ -64,7 +67,7 @@ enum Store<'a> {
 /// An object as JSON, with its kind.
 type Document = (ObjectKind, Value);
 
-/// The writes that promote staged policies.
+/// The writes that promote staged policies. Their order matters to older agents, which enforce each policy as it arrives.
 #[derive(Default)]
 struct Promotion {
     /// The Calico policies of `policy suggest`, each with all egress rules of a workload. They are written first and separately,
@@ -88,20 +91,21 @@ pub(crate) fn run(shared: &Shared, args: &PromoteArgs) -> Result<ExitCode> {
     if promotion.staged.is_empty() {
         bail!("there are no staged policies; `tartan policy suggest --staged` writes some");
     }
-    let Promotion { suggested_egress, specific, general, deleted, staged } = promotion;
-    let batches = [suggested_egress, [specific, general].concat()];
-    let policies = batches.concat();
+    let policies = promotion.policies();
     if !args.force {
         check(shared, args, &policies)?;
     }
-    let write = || {
-        batches.iter().try_for_each(|batch| store.apply(batch))?;
-        [&deleted, &staged].into_iter().try_for_each(|policies| store.delete(policies))
+    let written = match &store {
+        Store::Agent(agent) => promotion.write_to_agent(agent),
+        Store::Kubernetes(kubectl) => promotion.write_to_kubernetes(kubectl),
     };
-    write().context("the promotion is incomplete; run the command again")?;
+    written.context("the promotion is incomplete; run the command again")?;
+    if let Store::Agent(agent) = &store {
+        agent.wait_for_all()?;
+    }
     let describe = |(kind, policy): &Document| format!("{kind} {}", full_name(policy));
     let [promoted, deleted]: [Vec<String>; 2] =
-        [policies.iter().map(describe).collect(), deleted.iter().map(describe).collect()];
+        [policies.iter().map(describe).collect(), promotion.deleted.iter().map(describe).collect()];
     shared.show(&json!({"promoted": promoted, "deleted": deleted, "observed": []}), || {
         let enforced = promoted.iter().map(|name| format!("{name} enforced\n"));
         enforced.chain(deleted.iter().map(|name| format!("{name} deleted\n"))).collect()
@@ -159,6 +163,76 @@ impl Promotion {
         }
         Ok(promotion)
     }
+
+    fn batches(&self) -> [Vec<Document>; 2] {
+        [self.suggested_egress.clone(), [&self.specific[..], &self.general].concat()]
+    }
+
+    fn policies(&self) -> Vec<Document> {
+        self.batches().concat()
+    }
+
+    /// Writes one change, or several if the agent is older.
+    fn write_to_agent(&self, agent: &Agent) -> Result<()> {
+        let deleted = self.deleted.iter().chain(&self.staged);
+        let deleted = Vec::from_iter(deleted.map(|(kind, policy)| (*kind, full_name(policy))));
+        let request = Request::Change { objects: objects_of(&self.policies())?, deleted: deleted.clone() };
+        match agent.ask::<Vec<Applied>>(&request) {
+            Ok(_) => return Ok(()),
+            Err(error) if is_unknown_request(&error) => {}
+            Err(error) => return Err(error),
+        }
+        for batch in self.batches() {
+            agent.ask::<Vec<Applied>>(&Request::Apply { objects: objects_of(&batch)? })?;
+            agent.wait_for_all()?;
+        }
+        for (kind, name) in deleted {
+            if let Err(error) = agent.ask::<Applied>(&Request::Delete { kind, name })
+                && !is_not_found(&error)
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the policies with an annotation, by which agents know when they have all of them.
+    #[expect(clippy::disallowed_methods, reason = "agents ignore the annotations of old changes")]
+    fn write_to_kubernetes(&self, kubectl: &Kubectl) -> Result<()> {
+        let run = |words: &[&str], policies: &[Document]| -> Result<()> {
+            if !policies.is_empty() {
+                kubectl.run(&[words, &["--filename=-"]].concat(), &as_list(policies))?;
+            }
+            Ok(())
+        };
+        let mut existing = Vec::new();
+        for policy in self.deleted.chunks(1) {
+            let words = ["get", "--ignore-not-found", "--output=name", "--filename=-"];
+            if !kubectl.run(&words, &as_list(policy))?.is_empty() {
+                existing.extend_from_slice(policy);
+            }
+        }
+        let started_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_millis().try_into()?;
+        let mark =
+            ChangeMark { started_ms, size: self.policies().len() + existing.len(), is_deletion: false };
+        let deletion = format!("{CHANGE_ANNOTATION}={}", ChangeMark { is_deletion: true, ..mark });
+        run(&["annotate", "--overwrite", &deletion], &existing)?;
+        for mut batch in self.batches() {
+            for (_, policy) in &mut batch {
+                annotate(policy, mark);
+            }
+            run(&["apply"], &batch)?;
+        }
+        run(&["delete", "--ignore-not-found"], &[&existing[..], &self.staged].concat())
+    }
+}
+
+fn annotate(policy: &mut Value, mark: ChangeMark) {
+    if let Some(Value::Object(metadata)) = policy.get_mut("metadata")
+        && let Value::Object(annotations) = metadata.entry("annotations").or_insert(json!({}))
+    {
+        annotations.insert(CHANGE_ANNOTATION.into(), mark.to_string().into());
+    }
 }
 
 /// Returns true if a value is null, or consists only of empty objects, empty arrays and nulls.
@@ -209,36 +283,6 @@ impl Store<'_> {
                 }
                 Ok(Vec::new())
             }
-        }
-    }
-
-    /// Writes policies in this order, with one request, so that agents get them at nearly the same time. Outside Kubernetes,
-    /// also waits until all nodes enforce them.
-    fn apply(&self, policies: &[Document]) -> Result<()> {
-        match self {
-            _ if policies.is_empty() => Ok(()),
-            Store::Agent(agent) => {
-                agent.ask::<Vec<Applied>>(&Request::Apply { objects: objects_of(policies)? })?;
-                agent.wait_for_all()
-            }
-            Store::Kubernetes(kubectl) => {
-                Ok(kubectl.run(&["apply", "--filename=-"], &as_list(policies)).map(drop)?)
-            }
-        }
-    }
-
-    fn delete(&self, policies: &[Document]) -> Result<()> {
-        match self {
-            _ if policies.is_empty() => Ok(()),
-            Store::Agent(agent) => policies.iter().try_for_each(|(kind, policy)| {
-                match agent.ask::<Applied>(&Request::Delete { kind: *kind, name: full_name(policy) }) {
-                    Err(error) if !is_not_found(&error) => Err(error),
-                    _ => Ok(()),
-                }
-            }),
-            Store::Kubernetes(kubectl) => Ok(kubectl
-                .run(&["delete", "--ignore-not-found", "--filename=-"], &as_list(policies))
-                .map(drop)?),
         }
     }
 }

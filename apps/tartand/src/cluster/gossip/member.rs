@@ -57,8 +57,12 @@ pub(super) struct Member {
     guests: BTreeSet<(u16, IpAddr)>,
     /// The error message for each object record that cannot be parsed, by key.
     unreadable: BTreeMap<String, String>,
+    /// The updates of objects from consecutive records. A message has whole changes, so the agent gets them together.
+    objects: Vec<Update>,
     /// True once the mesh has reported all existing records.
     is_synced: bool,
+    /// True if `unreadable` has changed since it was reported.
+    has_new_sync_state: bool,
     delayed: Vec<(Moment, ClusterEvent)>,
     has_left: bool,
 }
@@ -117,7 +121,9 @@ impl Member {
             nat,
             guests: BTreeSet::new(),
             unreadable: BTreeMap::new(),
+            objects: Vec::new(),
             is_synced: false,
+            has_new_sync_state: false,
             delayed: Vec::new(),
             has_left: false,
         }
@@ -199,6 +205,9 @@ impl Member {
             self.mesh.set_disk_failing(false);
         }
         while let Some(step) = self.steps.pop_front() {
+            if !matches!(step, Step::Output(Output::Record(..))) {
+                self.report_objects(outside.events);
+            }
             if self.needs_disk(&step)
                 && let Some(outage) = &mut self.outage
             {
@@ -212,6 +221,16 @@ impl Member {
                 Step::Callback(callback) => callback(),
                 Step::Output(output) => self.execute(output, outside, now),
             }
+        }
+        self.report_objects(outside.events);
+    }
+
+    fn report_objects(&mut self, events: &EventSink) {
+        if !self.objects.is_empty() {
+            events.put(ClusterEvent::Objects(std::mem::take(&mut self.objects)));
+        }
+        if std::mem::take(&mut self.has_new_sync_state) {
+            self.report_sync_state(events);
         }
     }
 
@@ -293,10 +312,15 @@ impl Member {
     fn note_record(&mut self, key: &str, value: Option<&[u8]>, events: &EventSink) {
         let Some(parsed) = EntryKey::parse(key) else { return };
         let (is_object, before) = (matches!(parsed, EntryKey::Object(_)), self.unreadable.remove(key));
+        let is_part_of_object = parsed.clone().into_object().is_some();
         match update(parsed, value) {
             Ok(Some(update)) => {
                 self.pools.note(&update);
-                events.put(ClusterEvent::Update(update));
+                if is_part_of_object {
+                    self.objects.push(update);
+                } else {
+                    events.put(ClusterEvent::Update(update));
+                }
             }
             Ok(None) => {}
             Err(error) => {
@@ -306,9 +330,7 @@ impl Member {
                 }
             }
         }
-        if self.is_synced && before.as_ref() != self.unreadable.get(key) {
-            self.report_sync_state(events);
-        }
+        self.has_new_sync_state |= self.is_synced && before.as_ref() != self.unreadable.get(key);
     }
 
     /// Reports unparsable objects. `Synced` is withheld while any exist, because the desired state is then incomplete.

@@ -38,8 +38,8 @@ use tartan_threads::inbox::Commands;
 use tracing::error;
 
 use crate::cluster::{
-    ClusterBackend, ClusterCommand, EventSink, IdentityTaken, KnownNodes, Members, MeshControl, MeshCounters,
-    RemoveNodeError, Unconfirmed,
+    ClusterBackend, ClusterCommand, Edit, EventSink, IdentityTaken, IsRemembered, KnownNodes, Members,
+    MeshControl, MeshCounters, RemoveNodeError, Unconfirmed,
 };
 use crate::config::{Config, PeerAddress};
 use crate::credentials;
@@ -203,30 +203,13 @@ impl ClusterBackend for GossipCluster {
         self.ask_mesh(move |mesh| objects::get(mesh, kind, name.as_deref()))
     }
 
-    fn put(&self, object: &Object) -> Result<Action, Failure> {
-        let object = object.clone();
-        self.ask_member(LOCAL_TIMEOUT, move |member, reply| {
+    fn write(&self, edits: Vec<Edit>, _: IsRemembered<'_>) -> Result<Vec<Option<Action>>, Failure> {
+        self.ask_member(REMOTE_TIMEOUT, move |member, reply| {
             if let Err(refusal) = member.check_disk() {
                 return reply.send(Err(refusal));
             }
-            let put = objects::put(member.mesh(), &object).and_then(|(action, inputs)| {
-                inputs.into_iter().for_each(|input| member.handle(input, thread::now()));
-                objects::confirm(member.mesh(), &object).map(|()| action)
-            });
-            member.after_saving(move || reply.send(put));
-        })
-    }
-
-    fn delete(&self, kind: ObjectKind, name: &str, _: &dyn Fn() -> bool) -> Result<(), Failure> {
-        let name = name.to_owned();
-        self.ask_member(LOCAL_TIMEOUT, move |member, reply| {
-            if let Err(refusal) = member.check_disk() {
-                return reply.send(Err(refusal));
-            }
-            let deleted = objects::delete(member.mesh(), kind, &name);
-            let deleted = deleted
-                .map(|inputs| inputs.into_iter().for_each(|input| member.handle(input, thread::now())));
-            member.after_saving(move || reply.send(deleted));
+            let written = objects::write(member, &edits, thread::now());
+            member.after_saving(move || reply.send(written));
         })
     }
 

@@ -1,15 +1,19 @@
 //! Reads, writes and deletes user-defined objects. Each object is one record of the mesh. A ClusterNetwork's newer
 //! settings are a second record, because older members would reject a network with those keys.
 
+use std::collections::BTreeMap;
+
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
-use tartan_gossip::{Input, MAX_VALUE, Mesh};
+use tartan_gossip::{Input, MAX_VALUE, Mesh, Moment};
 use tartan_model::{Feature, Pool};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_store::EntryKey;
 
+use crate::cluster::edits::WritePlan;
 use crate::cluster::entry::{encode, not_found};
-use crate::cluster::separate;
+use crate::cluster::gossip::member::Member;
+use crate::cluster::{Edit, separate};
 use crate::reply::failure;
 
 /// Returns all objects of a kind, or only the one with this name.
@@ -30,17 +34,32 @@ fn with_settings(mesh: &Mesh, mut object: Object) -> Object {
     object
 }
 
-/// Returns a write for each record whose value in the mesh differs.
-fn put_all(mesh: &Mesh, records: impl IntoIterator<Item = (String, Option<Vec<u8>>)>) -> Vec<Input> {
-    let changed = records.into_iter().filter(|(key, value)| mesh.record(key) != value.as_deref());
-    changed.map(|(key, value)| Input::Put { key, value }).collect()
+/// Writes the edits as one change, and returns the effect of each.
+pub(super) fn write(
+    member: &mut Member,
+    edits: &[Edit],
+    now: Moment,
+) -> Result<Vec<Option<Action>>, Failure> {
+    for edit in edits {
+        if let Edit::Put(object) = edit {
+            check(object)?;
+        }
+    }
+    let read = |key: &str| Ok(member.mesh().record(key).map(Vec::from));
+    let plan = WritePlan::new(edits, Feature::Mesh.generation(), &read, &|_| false)?;
+    let records = BTreeMap::from_iter(plan.writes);
+    member.handle(Input::PutAll(records.clone()), now);
+    if records.iter().any(|(key, value)| member.mesh().record(key) != value.as_deref()) {
+        let message = "the mesh has reached its limit of 100,000 records; delete objects or pods";
+        return Err(failure(FailureCode::Store, message));
+    }
+    Ok(plan.actions)
 }
 
-/// Returns the effect of applying `object` (created, configured or unchanged), and the record writes that are needed.
-pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Vec<Input>), Failure> {
-    let (kind, name) = (object.kind(), object.name());
-    let invalid = |why: &str| failure(FailureCode::Invalid, format!("{kind} {name}: {why}"));
-    let key = ObjectKey::new(kind, &name).ok_or_else(|| invalid("invalid object name"))?;
+/// Fails if a mesh cannot store or use an object.
+fn check(object: &Object) -> Result<(), Failure> {
+    let invalid =
+        |why: &str| failure(FailureCode::Invalid, format!("{} {}: {why}", object.kind(), object.name()));
     if let Object::ClusterNetwork(network) = object
         && network.spec.pools.iter().flatten().any(chooses_blocks)
     {
@@ -48,47 +67,11 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Vec<Input>), 
             "spec.pools: a mesh allocates blocks automatically; remove firstBlock, lastBlock and reservations",
         ));
     }
-    let (mut rest, mut records) = (object.clone(), Vec::new());
-    if let Object::ClusterNetwork(network) = &mut rest {
-        records.extend(separate::take(network, Feature::Mesh.generation()));
+    let size = encode(object).len();
+    if size > MAX_VALUE {
+        return Err(invalid(&format!("the object is too large: {size} bytes, the limit is {MAX_VALUE}")));
     }
-    let (key, text) = (EntryKey::Object(key).to_string(), encode(&rest));
-    if text.len() > MAX_VALUE {
-        return Err(invalid(&format!(
-            "the object is too large: {} bytes, the limit is {MAX_VALUE}",
-            text.len()
-        )));
-    }
-    let says_the_same = |old| {
-        Object::from_stored(kind, old).is_ok_and(|old| with_settings(mesh, old).eq_ignoring_source(object))
-    };
-    let action = match mesh.record(&key) {
-        Some(old) if says_the_same(old) => Action::Unchanged,
-        Some(_) => Action::Configured,
-        None => Action::Created,
-    };
-    // Write an unchanged object too: the source file and line that are stored with it may have changed.
-    records.push((key, Some(text)));
-    Ok((action, put_all(mesh, records)))
-}
-
-/// Checks that the object's record exists after a write. The mesh drops new records once it has reached its limit.
-pub(super) fn confirm(mesh: &Mesh, object: &Object) -> Result<(), Failure> {
-    let key = ObjectKey::new(object.kind(), &object.name()).map(|key| EntryKey::Object(key).to_string());
-    if key.is_some_and(|key| mesh.record(&key).is_some()) {
-        return Ok(());
-    }
-    let message = "the mesh has reached its limit of 100,000 records; delete objects or pods";
-    Err(failure(FailureCode::Store, message))
-}
-
-/// Returns the record writes that delete an object.
-pub(super) fn delete(mesh: &Mesh, kind: ObjectKind, name: &str) -> Result<Vec<Input>, Failure> {
-    get(mesh, kind, Some(name))?;
-    let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
-    let settings = key.network_name().into_iter().flat_map(|network| separate::keys(&network));
-    let keys: Vec<String> = [EntryKey::Object(key.clone()).to_string()].into_iter().chain(settings).collect();
-    Ok(put_all(mesh, keys.into_iter().map(|key| (key, None))))
+    Ok(())
 }
 
 /// Returns true if the pool restricts its range of blocks or reserves blocks for nodes, which a mesh does not support.

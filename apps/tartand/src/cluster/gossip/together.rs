@@ -120,7 +120,12 @@ fn network() -> Object {
 }
 
 fn has_network(event: ClusterEvent) -> Option<()> {
-    matches!(event, ClusterEvent::Update(Update::Network(_, Some(_)))).then_some(())
+    let ClusterEvent::Objects(updates) = event else { return None };
+    matches!(updates[..], [Update::Network(_, Some(_))]).then_some(())
+}
+
+fn put_network(cluster: &dyn ClusterBackend) -> Result<Action, tartan_api::rpc::Failure> {
+    Ok(cluster.write(vec![crate::cluster::Edit::Put(network().into())], &|_| false)?[0].unwrap())
 }
 
 #[test]
@@ -130,8 +135,8 @@ fn nodes_join_and_share_objects_blocks_and_barriers() {
     n1.publish();
     let n2 = Node::start(2, &folders[1], "secret", &[&n1]);
     n2.publish();
-    assert_eq!(n1.cluster.put(&network()).unwrap(), Action::Created);
-    assert_eq!(n1.cluster.put(&network()).unwrap(), Action::Unchanged);
+    assert_eq!(put_network(n1.cluster.as_ref()).unwrap(), Action::Created);
+    assert_eq!(put_network(n1.cluster.as_ref()).unwrap(), Action::Unchanged);
     n2.wait("the network", has_network);
     assert_eq!(n2.cluster.get(ObjectKind::ClusterNetwork, None).unwrap().len(), 1);
     assert_eq!(n1.cluster.cluster_id("").unwrap(), n2.cluster.cluster_id("").unwrap());
@@ -192,7 +197,7 @@ fn a_node_with_a_wrong_password_reports_it() {
         }
         _ => None,
     });
-    assert_eq!(n2.cluster.put(&network()).unwrap_err().code, FailureCode::TryAgain);
+    assert_eq!(put_network(n2.cluster.as_ref()).unwrap_err().code, FailureCode::TryAgain);
     n2.cluster.stop();
 
     // A node that already has its own mesh gets the same error.
@@ -215,7 +220,7 @@ fn the_younger_of_two_single_node_meshes_joins_the_older() {
     n1.publish();
     let n2 = Node::start(2, &folders[1], "secret", &[]);
     n2.publish();
-    assert_eq!(n1.cluster.put(&network()).unwrap(), Action::Created);
+    assert_eq!(put_network(n1.cluster.as_ref()).unwrap(), Action::Created);
     let moves = n2.cluster.connect(vec![n1.address.to_string()], false).unwrap_err();
     assert_eq!(moves.code, FailureCode::TryAgain);
     n2.wait("that it moves", |event| matches!(event, ClusterEvent::MeshChanged).then_some(()));

@@ -44,8 +44,8 @@ use tracing::{error, warn};
 
 use crate::cluster::entry::not_found;
 use crate::cluster::{
-    ClusterBackend, ClusterCommand, Degradations, EventSink, IdentityTaken, KnownNodes, Members, NodeHealth,
-    RemoveNodeError, Unconfirmed, Verdict,
+    ClusterBackend, ClusterCommand, Degradations, Edit, EventSink, IdentityTaken, IsRemembered, KnownNodes,
+    Members, NodeHealth, RemoveNodeError, Unconfirmed, Verdict,
 };
 use crate::node::Identity;
 use crate::reply::{error_chain, failure};
@@ -255,14 +255,18 @@ impl ClusterBackend for KubeCluster {
         }))
     }
 
-    fn put(&self, object: &Object) -> Result<Action, Failure> {
-        let (kind, name) = (object.kind(), object.name());
-        Err(use_kubectl(&format!("apply {kind} {name} there: kubectl apply -f FILE")))
-    }
-
-    fn delete(&self, kind: ObjectKind, name: &str, _: &dyn Fn() -> bool) -> Result<(), Failure> {
-        let word = kind.words().first().copied().unwrap_or_default();
-        Err(use_kubectl(&format!("delete {kind} {name} there: kubectl delete {word}")))
+    fn write(&self, edits: Vec<Edit>, _: IsRemembered<'_>) -> Result<Vec<Option<Action>>, Failure> {
+        let advice = match edits.first() {
+            None => return Ok(Vec::new()),
+            Some(Edit::Put(object)) => {
+                format!("apply {} {} there: kubectl apply -f FILE", object.kind(), object.name())
+            }
+            Some(Edit::Delete(key)) => {
+                let word = key.kind.words().first().copied().unwrap_or_default();
+                format!("delete {} {} there: kubectl delete {word}", key.kind, key.name)
+            }
+        };
+        Err(use_kubectl(&advice))
     }
 
     fn wait_for_all(&self) -> Result<Unconfirmed, Failure> {

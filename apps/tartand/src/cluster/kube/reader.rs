@@ -410,7 +410,18 @@ impl Reader {
     }
 
     fn update(&self, updates: impl IntoIterator<Item = Update>) {
-        updates.into_iter().for_each(|update| self.report(ClusterEvent::Update(update)));
+        for update in updates {
+            let is_policy = match &update {
+                Update::Policy(..) => true,
+                Update::PolicyObject(kind, ..) => *kind != PolicyObjectKind::Service,
+                _ => false,
+            };
+            if is_policy && self.is_synced {
+                self.report(ClusterEvent::PolicyUpdate(update));
+            } else {
+                self.report(ClusterEvent::Update(update));
+            }
+        }
     }
 
     fn write(&self, write: Write) {

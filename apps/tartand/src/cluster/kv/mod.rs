@@ -4,6 +4,8 @@
 //! lease on the node's name. The threads that serve the agent's socket read and write objects directly.
 
 mod barrier;
+mod change;
+mod change_gate;
 mod counted;
 mod objects;
 mod recovery;
@@ -31,13 +33,14 @@ use tartan_store_etcd::{Etcd, EtcdUrl};
 use tracing::{error, warn};
 
 use crate::cluster::{
-    ClusterBackend, ClusterCommand, Degradations, EventSink, KnownNodes, Members, RemoveNodeError,
-    Unconfirmed,
+    ClusterBackend, ClusterCommand, Degradations, Edit, EventSink, IsRemembered, KnownNodes, Members,
+    RemoveNodeError, Unconfirmed,
 };
 use crate::config::EtcdKeys;
 use crate::metrics::Metrics;
 use crate::node::Identity;
 use crate::reply::{error_chain, failure};
+use change::ChangeWriter;
 use counted::Counted;
 use recovery::StoreRecovery;
 use registration::NameHeld;
@@ -88,6 +91,7 @@ pub struct KvCluster {
     id: NodeId,
     name: String,
     store: Arc<dyn Store>,
+    changes: ChangeWriter,
     /// The sequence number of this agent's next `apply --wait` request.
     barriers: AtomicU64,
     writes: Sender<Write>,
@@ -137,6 +141,7 @@ impl KvCluster {
             id: identity.id,
             name: identity.name.to_string(),
             store,
+            changes: ChangeWriter::new(identity.name.to_string()),
             barriers: AtomicU64::new(0),
             writes,
             writer: Mutex::new(Some(writer)),
@@ -188,12 +193,12 @@ impl ClusterBackend for KvCluster {
         objects::get(self.store.as_ref(), kind, name)
     }
 
-    fn put(&self, object: &Object) -> Result<Action, Failure> {
-        objects::put(self.store.as_ref(), object)
-    }
-
-    fn delete(&self, kind: ObjectKind, name: &str, is_remembered: &dyn Fn() -> bool) -> Result<(), Failure> {
-        objects::delete(self.store.as_ref(), kind, name, is_remembered)
+    fn write(
+        &self,
+        edits: Vec<Edit>,
+        is_remembered: IsRemembered<'_>,
+    ) -> Result<Vec<Option<Action>>, Failure> {
+        self.changes.write(self.store.as_ref(), &edits, is_remembered)
     }
 
     fn wait_for_all(&self) -> Result<Unconfirmed, Failure> {

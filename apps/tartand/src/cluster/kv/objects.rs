@@ -1,20 +1,12 @@
-//! Reads, writes and deletes user-defined objects in the store.
+//! Reads user-defined objects from the store.
 
-use std::borrow::Cow;
-
-use tartan_api::rpc::{Failure, FailureCode};
-use tartan_api::verb::Action;
+use tartan_api::rpc::Failure;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
-use tartan_store::{Durability, Entry, EntryKey, Expect, Store, StoreError};
+use tartan_store::{Entry, EntryKey, Store};
 
 use crate::cluster::entry::not_found;
 use crate::cluster::kv::store_failure;
-use crate::cluster::kv::tombstones::delete_object;
 use crate::cluster::separate;
-use crate::reply::failure;
-
-/// The schema generation of release 0.1.0, the oldest whose agents may share this store.
-const OLDEST_GENERATION: u32 = 0;
 
 pub(super) fn get(store: &dyn Store, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
     let read = |entry: &Entry| Object::from_stored(kind, &entry.value).ok();
@@ -37,82 +29,27 @@ fn with_settings(store: &dyn Store, object: Object) -> Result<Object, Failure> {
     Ok(Object::ClusterNetwork(network))
 }
 
-/// Writes the ClusterNetwork settings that release 0.1.0 would reject to separate entries. Returns the object without
-/// those settings, and true if the separate entries were already up to date.
-fn put_separate_settings<'a>(
-    store: &dyn Store,
-    object: &'a Object,
-) -> Result<(Cow<'a, Object>, bool), StoreError> {
-    let Object::ClusterNetwork(network) = object else { return Ok((Cow::Borrowed(object), true)) };
-    let mut rest = network.clone();
-    let mut is_same = true;
-    for (key, value) in separate::take(&mut rest, OLDEST_GENERATION) {
-        if store.get(&key)?.map(|entry| entry.value) == value {
-            continue;
-        }
-        is_same = false;
-        match value {
-            Some(value) => drop(store.put(&key, &value, Expect::Any, Durability::Power)?),
-            None => drop(store.delete(&key, Expect::Any)?),
-        }
-    }
-    Ok((Cow::Owned(Object::ClusterNetwork(rest)), is_same))
-}
-
-pub(super) fn put(store: &dyn Store, object: &Object) -> Result<Action, Failure> {
-    let (kind, name) = (object.kind(), object.name());
-    let invalid = |message: String| failure(FailureCode::Invalid, message);
-    let key = ObjectKey::new(kind, &name).ok_or_else(|| invalid(format!("{kind} {name:?}: invalid name")))?;
-    let key = EntryKey::Object(key).to_string();
-    // Write the separate settings first, so that no agent acts on a network without them.
-    let (object, is_same) = put_separate_settings(store, object).map_err(store_failure)?;
-    let text = serde_json::to_vec(&*object).map_err(|error| invalid(error.to_string()))?;
-    let old = store.get(&key).map_err(store_failure)?;
-    let says_the_same =
-        |old: &Entry| Object::from_stored(kind, &old.value).is_ok_and(|old| old.eq_ignoring_source(&object));
-    let action = match &old {
-        Some(old) if is_same && (old.value == text || says_the_same(old)) => Action::Unchanged,
-        Some(_) => Action::Configured,
-        None => Action::Created,
-    };
-    // Compare the bytes: even if the object is unchanged, the source file and line stored with it may have changed.
-    if old.is_none_or(|old| old.value != text) {
-        store.put(&key, &text, Expect::Any, Durability::Power).map_err(store_failure)?;
-    }
-    Ok(action)
-}
-
-pub(super) fn delete(
-    store: &dyn Store,
-    kind: ObjectKind,
-    name: &str,
-    is_remembered: &dyn Fn() -> bool,
-) -> Result<(), Failure> {
-    let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
-    // A network that exists only in memory cannot be deleted until an agent has restored it to the store.
-    let is_remembered = || kind != ObjectKind::ClusterNetwork && is_remembered();
-    let deleted = delete_object(store, &key, is_remembered).and_then(|is_gone| {
-        if let Some(name) = key.network_name() {
-            for key in separate::keys(&name) {
-                store.delete(&key, Expect::Any)?;
-            }
-        }
-        Ok(is_gone)
-    });
-    match deleted {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(not_found(kind, name)),
-        Err(error) => Err(store_failure(error)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use tartan_api::verb::Action;
     use tartan_objects::object::parse;
     use tartan_store::Sqlite;
 
     use super::*;
-    use crate::cluster::entry;
+    use crate::cluster::kv::change::ChangeWriter;
+    use crate::cluster::{Edit, entry};
+
+    fn write(store: &Sqlite, edit: Edit) -> Result<Action, Failure> {
+        Ok(ChangeWriter::new("n1".into()).write(store, &[edit], &|_| false)?[0].unwrap())
+    }
+
+    fn put(store: &Sqlite, object: &Object) -> Result<Action, Failure> {
+        write(store, Edit::Put(object.clone().into()))
+    }
+
+    fn delete(store: &Sqlite, kind: ObjectKind, name: &str) -> Result<Action, Failure> {
+        write(store, Edit::Delete(ObjectKey::new(kind, name).unwrap()))
+    }
 
     const CALICO: &str = "{apiVersion: projectcalico.org/v3, kind: BGPConfiguration, metadata: {name: default}}
 ---
@@ -158,7 +95,7 @@ mod tests {
         let plain = network("paths: [vxlan]");
         assert_eq!(put(&store, &plain), Ok(Action::Configured));
         assert_eq!(get(&store, kind, None), Ok(vec![plain]));
-        assert_eq!(delete(&store, kind, "default", &|| false), Ok(()));
+        assert_eq!(delete(&store, kind, "default"), Ok(Action::Deleted));
         assert_eq!(store.list("").unwrap().entries.iter().filter(|it| it.key.contains("default")).count(), 1);
     }
 
@@ -174,7 +111,7 @@ mod tests {
             let entry = store.list(kind.prefix()).unwrap().entries.remove(0);
             let update = entry::update(EntryKey::parse(&entry.key).unwrap(), Some(&entry.value));
             assert!(update.unwrap().is_some(), "{kind}");
-            assert_eq!(delete(&store, kind, &name, &|| false), Ok(()));
+            assert_eq!(delete(&store, kind, &name), Ok(Action::Deleted));
             assert_eq!(get(&store, kind, None), Ok(Vec::new()));
         }
     }

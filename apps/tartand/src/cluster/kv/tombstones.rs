@@ -13,26 +13,16 @@ const MAX_NETWORKS: usize = 64;
 /// object until it restarts.
 const MAX_OTHERS: usize = 512;
 
-/// Deletes an object and writes its tombstone. Returns false if the object is neither in the store nor, according to
-/// `is_remembered`, in the agent's memory.
-pub(super) fn delete_object(
-    store: &dyn Store,
-    object: &ObjectKey,
-    is_remembered: impl FnOnce() -> bool,
-) -> Result<bool, StoreError> {
-    let key = EntryKey::Object(object.clone()).to_string();
-    let in_store = store.get(&key)?.is_some();
-    if !in_store && !is_remembered() {
-        return Ok(false);
-    }
+/// Deletes an object and writes its tombstone, also if only agents still have the object.
+pub(super) fn delete_object(store: &dyn Store, object: &ObjectKey) -> Result<(), StoreError> {
     // Write the tombstone first, so that any agent that sees the deletion also finds the tombstone.
     store.put(&EntryKey::Deleted(object.clone()).to_string(), b"null", Expect::Any, Durability::Crash)?;
-    let gone = store.delete(&key, Expect::Any)?.is_some() || !in_store;
+    store.delete(&object.to_string(), Expect::Any)?;
     // A failure to prune tombstones does not fail the deletion. The next deletion prunes again.
     if let Err(error) = prune_tombstones(store) {
         warn!("cannot remove old deletion records: {error}");
     }
-    Ok(gone)
+    Ok(())
 }
 
 fn prune_tombstones(store: &dyn Store) -> Result<(), StoreError> {
@@ -59,6 +49,8 @@ mod tests {
     use tartan_store::{NETWORKS, Sqlite};
 
     use super::*;
+    use crate::cluster::Edit;
+    use crate::cluster::kv::change::ChangeWriter;
 
     fn network(number: usize) -> ObjectKey {
         ObjectKey::network(&format!("n{number}").parse().unwrap())
@@ -77,18 +69,13 @@ mod tests {
     fn only_the_latest_tombstones_are_kept() {
         let folder = tempfile::tempdir().unwrap();
         let store = Sqlite::open(&folder.path().join("s.db")).unwrap();
-        assert!(!delete_object(&store, &network(0), || false).unwrap());
-        assert!(
-            store.list(DELETED).unwrap().entries.is_empty(),
-            "an object that was not there has no tombstone"
-        );
         // Policy tombstones have their own limit, so they do not displace network tombstones.
         let policy = ObjectKey::parse("policy/shop/web").unwrap();
         for number in 0..MAX_NETWORKS + 3 {
             put(&store, &network(number));
-            assert!(delete_object(&store, &network(number), || unreachable!("the store has it")).unwrap());
+            delete_object(&store, &network(number)).unwrap();
             put(&store, &policy);
-            assert!(delete_object(&store, &policy, || unreachable!("the store has it")).unwrap());
+            delete_object(&store, &policy).unwrap();
         }
         assert!(store.list(NETWORKS).unwrap().entries.is_empty());
         assert_eq!(store.list(DELETED).unwrap().entries.len(), MAX_NETWORKS + 1);
@@ -101,7 +88,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = Sqlite::open(&folder.path().join("s.db")).unwrap();
         let policy = ObjectKey::parse("policy/shop/web").unwrap();
-        assert!(delete_object(&store, &policy, || true).unwrap());
-        assert!(has_tombstone(&store, &policy));
+        let writer = ChangeWriter::new("n1".into());
+        for is_remembered in [false, true] {
+            let actions = writer.write(&store, &[Edit::Delete(policy.clone())], &|_| is_remembered).unwrap();
+            assert_eq!([actions[0].is_some(), has_tombstone(&store, &policy)], [is_remembered; 2]);
+        }
     }
 }

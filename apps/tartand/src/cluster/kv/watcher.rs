@@ -6,9 +6,10 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use tartan_decide::Update;
 use tartan_model::NodeId;
 use tartan_store::{Change, EntryKey, Listing, Store, StoreError};
 use tracing::{info, warn};
@@ -16,14 +17,16 @@ use tracing::{info, warn};
 use super::describe;
 use crate::cluster::entry::update;
 use crate::cluster::kv::barrier::{WAITS, barrier};
+use crate::cluster::kv::change_gate::ChangeGate;
 use crate::cluster::kv::recovery::StoreRecovery;
 use crate::cluster::kv::writer::Write;
 use crate::cluster::kv::{RETRY_DELAY, live_members};
 use crate::cluster::{ClusterEvent, EventSink};
+use crate::state::unix_millis;
 
-/// Maximum time between checks for changes, in milliseconds. Polling is needed because a wake-up is lost if a writer is
+/// Maximum time between checks for changes. Polling is needed because a wake-up is lost if a writer is
 /// killed between committing and notifying.
-const POLL_INTERVAL_MS: u16 = 30_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// `Break` if the agent has exited, so that the thread must stop.
 type Flow = ControlFlow<()>;
@@ -36,6 +39,9 @@ pub(super) struct Watcher {
     registered: Receiver<()>,
     writes: Sender<Write>,
     recovery: StoreRecovery,
+    gate: ChangeGate,
+    /// True while the gate holds the objects of a listing, which the sync must wait for.
+    is_listing_held: bool,
     /// The error for each object that cannot be parsed because it is corrupt or from a newer release, by key.
     unreadable: BTreeMap<String, String>,
     /// The last logged error, while the store is unreachable.
@@ -50,7 +56,17 @@ impl Watcher {
         writes: Sender<Write>,
         recovery: StoreRecovery,
     ) -> Watcher {
-        Watcher { store, events, registered, writes, recovery, unreadable: BTreeMap::new(), failure: None }
+        Watcher {
+            store,
+            events,
+            registered,
+            writes,
+            recovery,
+            gate: ChangeGate::default(),
+            is_listing_held: false,
+            unreadable: BTreeMap::new(),
+            failure: None,
+        }
     }
 
     pub(super) fn run(mut self) {
@@ -106,8 +122,13 @@ impl Watcher {
         loop {
             if self.failure.is_none() {
                 let mut fds = [PollFd::new(watch.as_fd(), PollFlags::POLLIN)];
+                let left = self
+                    .gate
+                    .deadline()
+                    .map_or(POLL_INTERVAL, |at| at.saturating_duration_since(Instant::now()));
                 // An interrupted poll only causes one extra check for changes.
-                let _ = poll(&mut fds, PollTimeout::from(POLL_INTERVAL_MS));
+                let _ =
+                    poll(&mut fds, PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX));
             }
             let flow = match watch.changes() {
                 Ok(changes) => self.report_changes(changes),
@@ -131,7 +152,10 @@ impl Watcher {
             let entries = diff.restores.len() + diff.lost.len();
             info!("the store was wiped, replaced or restored; writing {entries} entries of this node again");
         }
-        diff.changes.into_iter().try_for_each(|change| self.report_change(&change))?;
+        let passed = self.gate.pass_listing(diff.changes, Instant::now(), unix_millis());
+        self.is_listing_held = self.gate.is_holding();
+        self.report_batch(passed)?;
+        self.report(ClusterEvent::IncompleteChanges(self.gate.incomplete()))?;
         if !diff.restores.is_empty() && self.writes.send(Write::Restore(diff.restores)).is_err() {
             return Flow::Break(());
         }
@@ -145,11 +169,18 @@ impl Watcher {
 
     fn report_changes(&mut self, changes: Vec<Change>) -> Flow {
         if self.end_failure() {
+            self.gate.postpone(Instant::now());
             self.report(ClusterEvent::Available)?;
         }
         let (unreadable, summary) = (self.unreadable.clone(), self.recovery.summary());
-        changes.into_iter().try_for_each(|change| self.report_change(&change))?;
-        if unreadable != self.unreadable {
+        let incomplete = self.gate.incomplete();
+        let passed = self.gate.pass(changes, Instant::now());
+        if incomplete != self.gate.incomplete() {
+            self.report(ClusterEvent::IncompleteChanges(self.gate.incomplete()))?;
+        }
+        self.report_batch(passed)?;
+        let ends_listing = !self.gate.is_holding() && std::mem::take(&mut self.is_listing_held);
+        if ends_listing || unreadable != self.unreadable {
             self.report_sync_state()?;
         }
         if summary != self.recovery.summary() {
@@ -163,21 +194,37 @@ impl Watcher {
     /// traffic.
     fn report_sync_state(&self) -> Flow {
         self.report(ClusterEvent::Unreadable(self.unreadable.values().cloned().collect()))?;
-        if self.unreadable.is_empty() { self.report(ClusterEvent::Synced) } else { Flow::Continue(()) }
-    }
-
-    fn report_change(&mut self, change: &Change) -> Flow {
-        if let Change::Put(entry) = change
-            && let Some(name) = entry.key.strip_prefix(WAITS)
-        {
-            return self.report(ClusterEvent::Barrier(barrier(name, &entry.value)));
+        if self.unreadable.is_empty() && !self.is_listing_held {
+            self.report(ClusterEvent::Synced)
+        } else {
+            Flow::Continue(())
         }
-        let consequences = self.recovery.implied_deletions(change);
-        self.report_update(change)?;
-        consequences.iter().try_for_each(|change| self.report_update(change))
     }
 
-    fn report_update(&mut self, change: &Change) -> Flow {
+    /// Reports the objects of a batch in one event, and then its barriers.
+    fn report_batch(&mut self, changes: Vec<Change>) -> Flow {
+        let mut objects = Vec::new();
+        let mut barriers = Vec::new();
+        for change in changes {
+            if let Change::Put(entry) = &change
+                && let Some(name) = entry.key.strip_prefix(WAITS)
+            {
+                barriers.push(barrier(name, &entry.value));
+                continue;
+            }
+            let consequences = self.recovery.implied_deletions(&change);
+            for change in [change].iter().chain(&consequences) {
+                self.report_update(change, &mut objects)?;
+            }
+        }
+        if !objects.is_empty() {
+            self.report(ClusterEvent::Objects(objects))?;
+        }
+        barriers.into_iter().try_for_each(|barrier| self.report(ClusterEvent::Barrier(barrier)))
+    }
+
+    /// Reports a changed entry, or adds it to `objects` if it belongs to an object.
+    fn report_update(&mut self, change: &Change, objects: &mut Vec<Update>) -> Flow {
         let (key, value) = match change {
             Change::Put(entry) => (&entry.key, Some(entry.value.as_slice())),
             Change::Delete { key, .. } => (key, None),
@@ -187,8 +234,13 @@ impl Watcher {
         }
         let Some(parsed) = EntryKey::parse(key) else { return Flow::Continue(()) };
         let is_object = matches!(parsed, EntryKey::Object(_));
+        let is_part_of_object = parsed.clone().into_object().is_some();
         self.unreadable.remove(key);
         match update(parsed, value) {
+            Ok(Some(update)) if is_part_of_object => {
+                objects.push(update);
+                Flow::Continue(())
+            }
             Ok(Some(update)) => self.report(ClusterEvent::Update(update)),
             Ok(None) => Flow::Continue(()),
             Err(error) => {
@@ -208,9 +260,7 @@ mod tests {
     use std::os::fd::BorrowedFd;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::sync::mpsc::channel;
-    use std::time::Duration;
 
-    use tartan_decide::Update;
     use tartan_store::{Durability, Entry, Expect, Holder, Lease, Owner, Revision, Sqlite, Watch};
 
     use super::*;

@@ -1,0 +1,144 @@
+//! Writes several objects as one change. A change record names the objects, and exists while they are being written.
+//! Agents [hold back](super::change_gate) those objects until the record is gone.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use serde::{Deserialize, Serialize};
+use tartan_api::rpc::Failure;
+use tartan_api::verb::Action;
+use tartan_store::{Durability, EntryKey, Expect, Store, StoreError, VALUE_MAX, check_value};
+use tracing::warn;
+
+use crate::cluster::edits::WritePlan;
+use crate::cluster::entry::encode;
+use crate::cluster::kv::store_failure;
+use crate::cluster::kv::tombstones::delete_object;
+use crate::cluster::{Edit, IsRemembered};
+use crate::node::random_u64;
+use crate::state::unix_millis;
+
+/// The key prefix of change records.
+pub(super) const CHANGES: &str = "change/";
+/// The schema generation of release 0.1.0, the oldest whose agents may share this store.
+const OLDEST_GENERATION: u32 = 0;
+/// The age from which a record's writer is assumed to have failed. It leaves room for differences between clocks.
+const ABANDONED_MS: u64 = 300_000;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ChangeRecord {
+    /// The name of the writer's node.
+    pub(super) node: String,
+    pub(super) started_ms: u64,
+    /// The keys of the objects. Empty if they are too many for one entry; the record then covers all objects.
+    pub(super) objects: BTreeSet<String>,
+}
+
+impl ChangeRecord {
+    pub(super) fn overlaps(&self, objects: &BTreeSet<String>) -> bool {
+        if self.objects.is_empty() { !objects.is_empty() } else { !self.objects.is_disjoint(objects) }
+    }
+
+    pub(super) fn is_abandoned(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.started_ms) > ABANDONED_MS
+    }
+}
+
+/// Returns the key of the object that an entry stores or marks as deleted.
+pub(super) fn object_of(key: &str) -> Option<String> {
+    match EntryKey::parse(key)? {
+        EntryKey::Deleted(object) => Some(object.to_string()),
+        other => Some(other.into_object()?.to_string()),
+    }
+}
+
+pub(super) struct ChangeWriter {
+    node: String,
+    /// The keys of the records whose objects this agent is writing now.
+    running: Mutex<BTreeSet<String>>,
+}
+
+impl ChangeWriter {
+    pub(super) fn new(node: String) -> ChangeWriter {
+        ChangeWriter { node, running: Mutex::default() }
+    }
+
+    pub(super) fn write(
+        &self,
+        store: &dyn Store,
+        edits: &[Edit],
+        is_remembered: IsRemembered<'_>,
+    ) -> Result<Vec<Option<Action>>, Failure> {
+        let read = |key: &str| Ok(store.get(key).map_err(store_failure)?.map(|entry| entry.value));
+        let plan = WritePlan::new(edits, OLDEST_GENERATION, &read, is_remembered)?;
+        for (key, value) in &plan.writes {
+            check_value(key, value.as_deref().unwrap_or_default()).map_err(store_failure)?;
+        }
+        if plan.writes.len() > 1 {
+            let key = format!("{CHANGES}{:016x}", random_u64());
+            self.running.lock().unwrap_or_else(PoisonError::into_inner).insert(key.clone());
+            let outcome = self.write_with_record(store, &key, &plan);
+            self.running.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+            outcome?;
+        } else {
+            write_entries(store, &plan).map_err(store_failure)?;
+        }
+        if let Err(error) = self.remove_failed_records(store, edits) {
+            warn!("cannot remove the records of incomplete changes: {error}");
+        }
+        Ok(plan.actions)
+    }
+
+    fn write_with_record(&self, store: &dyn Store, key: &str, plan: &WritePlan) -> Result<(), Failure> {
+        let objects = plan.writes.iter().filter_map(|(key, _)| object_of(key)).collect();
+        let mut record = ChangeRecord { node: self.node.clone(), started_ms: unix_millis(), objects };
+        if encode(&record).len() > VALUE_MAX {
+            record.objects.clear();
+        }
+        store.put(key, &encode(&record), Expect::Any, Durability::Crash).map_err(store_failure)?;
+        if let Err(error) = write_entries(store, plan).and_then(|()| store.delete(key, Expect::Any)) {
+            let mut failure = store_failure(error);
+            failure.message += "; the change may be incomplete, so run the command again";
+            return Err(failure);
+        }
+        Ok(())
+    }
+
+    /// Removes the records that failed commands have left for the objects of these edits.
+    fn remove_failed_records(&self, store: &dyn Store, edits: &[Edit]) -> Result<(), StoreError> {
+        let key_of = |edit: &Edit| match edit {
+            Edit::Put(object) => object.key().to_string(),
+            Edit::Delete(key) => key.to_string(),
+        };
+        let objects: BTreeSet<String> = edits.iter().map(key_of).collect();
+        for entry in store.list(CHANGES)?.entries {
+            let Ok(record) = serde_json::from_slice::<ChangeRecord>(&entry.value) else { continue };
+            let has_failed = if record.node == self.node {
+                !self.running.lock().unwrap_or_else(PoisonError::into_inner).contains(&entry.key)
+            } else {
+                record.is_abandoned(unix_millis()) || !has_agent(store, &record.node)?
+            };
+            if has_failed && record.overlaps(&objects) {
+                store.delete(&entry.key, Expect::Any)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_agent(store: &dyn Store, node: &str) -> Result<bool, StoreError> {
+    Ok(store.leases()?.iter().any(|lease| lease.name == node && lease.expires_in.is_some()))
+}
+
+fn write_entries(store: &dyn Store, plan: &WritePlan) -> Result<(), StoreError> {
+    for (key, value) in &plan.writes {
+        if let Some(value) = value {
+            store.put(key, value, Expect::Any, Durability::Power)?;
+        } else if let Some(EntryKey::Object(object)) = EntryKey::parse(key) {
+            delete_object(store, &object)?;
+        } else {
+            store.delete(key, Expect::Any)?;
+        }
+    }
+    Ok(())
+}

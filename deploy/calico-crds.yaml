@@ -663,7 +663,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
-                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
+                        domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object
@@ -816,7 +816,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
-                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
+                        domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object
@@ -969,7 +969,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
-                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
+                        domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object
@@ -1122,7 +1122,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
-                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
+                        domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object
@@ -1517,7 +1517,7 @@ spec:
                           description: Ranges of addresses that are excluded.
                         selector: {type: string, description: Selects by labels.}
                         notSelector: {type: string, description: Excludes endpoints by their labels.}
-                        domains: {type: array, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
+                        domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
                         namespaceSelector: {type: string, description: Selects namespaces by their labels.}
                         services:
                           type: object

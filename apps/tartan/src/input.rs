@@ -5,6 +5,7 @@ pub(crate) mod items;
 pub(crate) mod kinds;
 pub(crate) mod listed_node;
 pub(crate) mod manifest;
+mod misspelled;
 pub(crate) mod prompt;
 pub(crate) mod records;
 pub(crate) mod suggest;

@@ -14,7 +14,7 @@ use crate::meta::nullable;
 use crate::policy::{PolicyPort, Ports, Protocol};
 use crate::written::unless_empty;
 
-const PORTS: &str = "a port must have exactly one of portNumber, portRange or namedPort, and a range must not start after its end";
+const PORTS: &str = "ports must not be empty, a port must have exactly one of portNumber, portRange or namedPort, and a range must not start after its end";
 
 kind!(AdminNetworkPolicyKind { AdminNetworkPolicy });
 kind!(BaselineAdminNetworkPolicyKind { BaselineAdminNetworkPolicy });
@@ -69,8 +69,8 @@ struct WrittenIngress {
     action: WrittenAction,
     #[serde(deserialize_with = "peers::read")]
     from: Vec<WrittenPeer>,
-    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
-    ports: Vec<WrittenPort>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ports: Option<Vec<WrittenPort>>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -81,8 +81,8 @@ struct WrittenEgress {
     action: WrittenAction,
     #[serde(deserialize_with = "peers::read")]
     to: Vec<WrittenPeer>,
-    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
-    ports: Vec<WrittenPort>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ports: Option<Vec<WrittenPort>>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -175,26 +175,26 @@ fn rule(
     name: String,
     action: WrittenAction,
     peers: Vec<ClusterPeer>,
-    ports: Vec<WrittenPort>,
+    ports: Option<Vec<WrittenPort>>,
 ) -> ClusterRule {
     let action = match action {
         WrittenAction::Allow => RuleAction::Allow,
         WrittenAction::Deny => RuleAction::Deny,
         WrittenAction::Pass => RuleAction::Pass,
     };
-    ClusterRule { name, action, peers, protocols: ports.into_iter().map(ClusterProtocol::from).collect() }
+    ClusterRule { name, action, peers, protocols: ClusterProtocol::read_all(action, ports) }
 }
 
 fn parts(
     ClusterRule { name, action, peers, protocols }: ClusterRule,
-) -> (String, WrittenAction, Vec<WrittenPeer>, Vec<WrittenPort>) {
+) -> (String, WrittenAction, Vec<WrittenPeer>, Option<Vec<WrittenPort>>) {
     let action = match action {
         RuleAction::Allow => WrittenAction::Allow,
         RuleAction::Pass => WrittenAction::Pass,
         RuleAction::Deny | RuleAction::Log => WrittenAction::Deny,
     };
     let peers = peers.into_iter().map(WrittenPeer::from).collect();
-    (name, action, peers, protocols.into_iter().map(WrittenPort::from).collect())
+    (name, action, peers, ClusterProtocol::write_all(protocols))
 }
 
 impl From<WrittenPort> for ClusterProtocol {

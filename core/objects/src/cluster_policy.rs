@@ -19,7 +19,7 @@ pub(crate) const MAX_PRIORITY: u16 = 1000;
 const PEERS: &str = "a peer must have exactly one of namespaces, pods or (in egress rules) networks, nodes or \
      domainNames; write names as api.example.com or *.example.com";
 const NAMES_ONLY_ACCEPT: &str = "domainNames is allowed only in rules that accept traffic";
-const PROTOCOLS: &str = "a protocol must be one of tcp, udp or sctp with a destinationPort, or destinationNamedPort, and a range must not \
+const PROTOCOLS: &str = "protocols must not be empty, a protocol must be one of tcp, udp or sctp with a destinationPort, or destinationNamedPort, and a range must not \
      start after its end";
 const NO_PEERS: &str = "a rule needs at least one peer; to match all pods, write {namespaces: {}}";
 
@@ -133,8 +133,8 @@ struct WrittenIngress {
     name: String,
     action: WrittenAction,
     from: Vec<WrittenPeer>,
-    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
-    protocols: Vec<WrittenProtocol>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    protocols: Option<Vec<WrittenProtocol>>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -144,8 +144,8 @@ struct WrittenEgress {
     name: String,
     action: WrittenAction,
     to: Vec<WrittenPeer>,
-    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
-    protocols: Vec<WrittenProtocol>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    protocols: Option<Vec<WrittenProtocol>>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -246,14 +246,14 @@ fn rule(
     name: String,
     action: WrittenAction,
     peers: Vec<ClusterPeer>,
-    protocols: Vec<WrittenProtocol>,
+    protocols: Option<Vec<WrittenProtocol>>,
 ) -> ClusterRule {
     let action = match action {
         WrittenAction::Accept => RuleAction::Allow,
         WrittenAction::Deny => RuleAction::Deny,
         WrittenAction::Pass => RuleAction::Pass,
     };
-    ClusterRule { name, action, peers, protocols: protocols.into_iter().map(ClusterProtocol::from).collect() }
+    ClusterRule { name, action, peers, protocols: ClusterProtocol::read_all(action, protocols) }
 }
 
 impl From<ClusterPolicySpec> for WrittenSpec {
@@ -272,7 +272,7 @@ impl From<ClusterPolicySpec> for WrittenSpec {
     }
 }
 
-fn parts(rule: ClusterRule) -> (String, WrittenAction, Vec<WrittenPeer>, Vec<WrittenProtocol>) {
+fn parts(rule: ClusterRule) -> (String, WrittenAction, Vec<WrittenPeer>, Option<Vec<WrittenProtocol>>) {
     let ClusterRule { name, action, peers, protocols } = rule;
     let action = match action {
         RuleAction::Allow => WrittenAction::Accept,
@@ -280,7 +280,7 @@ fn parts(rule: ClusterRule) -> (String, WrittenAction, Vec<WrittenPeer>, Vec<Wri
         RuleAction::Deny | RuleAction::Log => WrittenAction::Deny,
     };
     let peers = peers.into_iter().map(WrittenPeer::from).collect();
-    (name, action, peers, protocols.into_iter().map(WrittenProtocol::from).collect())
+    (name, action, peers, ClusterProtocol::write_all(protocols))
 }
 
 impl TryFrom<WrittenSubject> for ClusterSubject {
@@ -360,6 +360,23 @@ impl From<ClusterPeer> for WrittenPeer {
             },
             ClusterPeer::Unknown => WrittenPeer::default(),
         }
+    }
+}
+
+impl ClusterProtocol {
+    /// Converts a rule's list. The API forbids an empty list, so a rule with one fails closed: it allows no port, or denies all.
+    pub(crate) fn read_all<T: Into<ClusterProtocol>>(
+        action: RuleAction,
+        written: Option<Vec<T>>,
+    ) -> Vec<ClusterProtocol> {
+        match written {
+            Some(list) if list.is_empty() && action == RuleAction::Allow => vec![ClusterProtocol::Unknown],
+            list => list.into_iter().flatten().map(Into::into).collect(),
+        }
+    }
+
+    pub(crate) fn write_all<T: From<ClusterProtocol>>(all: Vec<ClusterProtocol>) -> Option<Vec<T>> {
+        (!all.is_empty()).then(|| all.into_iter().map(T::from).collect())
     }
 }
 

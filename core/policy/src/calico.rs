@@ -177,7 +177,7 @@ fn rule(
     };
     let rule = if rule.request.is_some() { rule.restricted_to_tcp() } else { rule };
     let with_peers = |remotes| Rule { peers: Some(remotes), ..rule.clone() };
-    if families.is_empty() {
+    if families.is_empty() || written.allows_empty_domains() {
         return vec![with_peers(Vec::new())];
     }
     let Some(service) = service_of(peer, namespace) else { return vec![rule] };
@@ -270,8 +270,8 @@ fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<PeerMatch> {
         not_nets: end.not_nets.clone(),
         ..PeerMatch::default()
     };
-    if !end.domains.is_empty() {
-        return Some(crate::names::peer(&end.domains, &remote.ranges()));
+    if !end.names().is_empty() {
+        return Some(crate::names::peer(end.names(), &remote.ranges()));
     }
     (remote != PeerMatch::default()).then_some(remote)
 }

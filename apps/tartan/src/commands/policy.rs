@@ -2,6 +2,7 @@
 //! `policy graph`.
 
 mod documents;
+mod empty_lists;
 mod expected;
 mod felix;
 mod graph;
@@ -95,6 +96,7 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
     }
     let Manifest { objects, documents, .. } = files::read_with_documents(&objects.files)?;
     let site = OfflineCluster::new(&objects);
+    empty_lists::warn(&documents);
     felix::warn_of_files(&site, &documents);
     let called = |policy: &PolicyId, rule| site.rule_name(policy, rule);
     let has_pods = objects.iter().any(|object| matches!(object, Object::Pod(_)));

@@ -209,6 +209,7 @@ impl Manifest {
             *self.skipped.entry(head.full_kind()).or_default() += 1;
             return Ok(());
         }
+        super::misspelled::check(kind, &part.text).map_err(|reason| format!("{file}:{first}: {reason}"))?;
         let objects = match objects_of(file, part, &head, how) {
             // An invalid Service is only a warning: only policies that name a Service need it, and application manifests often
             // contain partial Services, such as patches.

@@ -227,3 +227,79 @@ fn warnings_about_felix_change_neither_the_exit_code_nor_the_output() {
     assert_eq!((ran.code, ran.stdout.trim()), (0, "[]"));
     assert!(ran.stderr.contains("Tier late"), "{}", ran.stderr);
 }
+
+const CALICO: &str = "projectcalico.org/v3, kind: NetworkPolicy";
+const ISTIO: &str = "security.istio.io/v1, kind: AuthorizationPolicy";
+
+fn with_object(kind: &str, spec: &str) -> Agent {
+    with_folder(&format!("{{apiVersion: {kind}, metadata: {{name: a}}, spec: {{{spec}}}}}"))
+}
+
+#[test]
+fn empty_and_misspelled_allow_lists_are_rejected() {
+    let cases = [
+        (CALICO, "egress: [{action: Allow, destination: {domains: []}}]", "domains is empty"),
+        (
+            CALICO,
+            "egress: [{action: Allow, protocol: TCP, destination: {domains: null, ports: [443]}}]",
+            "domains is empty",
+        ),
+        (
+            "policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy",
+            "tier: Admin, priority: 1, subject: {namespaces: {}}, egress: [{action: Accept, to: [{namespaces: {}}], protocols: []}]",
+            "protocols must not be empty",
+        ),
+        (
+            "policy.networking.k8s.io/v1alpha1, kind: AdminNetworkPolicy",
+            "priority: 1, subject: {namespaces: {}}, ingress: [{action: Allow, from: [{namespaces: {}}], ports: []}]",
+            "ports must not be empty",
+        ),
+        (ISTIO, "rules: [{form: [{source: {namespaces: [shop]}}]}]", "did you mean from?"),
+        (ISTIO, "rules: [{to: [{operation: {port: ['80']}}]}]", "did you mean ports?"),
+        (
+            "v1, kind: Service",
+            "loadBalancerSourceRange: [192.0.2.0/24]",
+            "did you mean loadBalancerSourceRanges?",
+        ),
+    ];
+    for (kind, spec, message) in cases {
+        let ran = with_object(kind, spec).tartan(VERBS[0]);
+        assert!(ran.code == 2 && ran.stderr.contains(message), "{spec}: {ran:?}");
+    }
+}
+
+#[test]
+fn empty_domains_are_dropped_from_rules_that_they_do_not_open() {
+    let rules = "egress: [{action: Allow, destination: {domains: [], nets: [192.0.2.0/24]}}, {action: Deny, destination: {domains: []}}]";
+    let agent = with_object(CALICO, rules);
+    assert_eq!(agent.tartan(VERBS[0]).code, 0);
+    let sent = serde_json::to_string(&agent.asked()).unwrap();
+    assert!(sent.contains(r#"{"action":"Deny"}"#) && !sent.contains("domains"), "{sent}");
+}
+
+#[test]
+fn lint_names_the_empty_lists_that_match_everything() {
+    let cases = [
+        (
+            "networking.k8s.io/v1, kind: NetworkPolicy",
+            "podSelector: {}, ingress: [{from: []}], egress: []",
+            "ingress[0].from",
+        ),
+        (
+            CALICO,
+            "egress: [{action: Allow, destination: {nets: null, notNets: []}}]",
+            "egress[0].destination.nets",
+        ),
+        (
+            ISTIO,
+            "rules: [{to: [{operation: {methods: [GET], paths: []}}]}]",
+            "rules[0].to[0].operation.paths",
+        ),
+        ("v1, kind: Service", "loadBalancerSourceRanges: []", "loadBalancerSourceRanges"),
+    ];
+    for (kind, spec, path) in cases {
+        let said = with_object(kind, spec).tartan(VERBS[2]).stderr;
+        assert!(said.contains(&format!("spec.{path} is empty")), "{said}");
+        assert_eq!(said.matches("matches everything").count(), 1, "{said}");
+    }
+}

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tartan_model::{Name, Order};
 
 use super::check::{Checked, Mistake};
-use super::rule::{family_conflict_in_rules, mistake_in_rules};
+use super::rule::{misleading_rule, mistake_in_rules};
 use super::{CalicoRule, NamespacedResource, ObjectSelector, PolicyVersion, Resource, kind};
 use crate::label::LabelSelector;
 use crate::meta::nullable;
@@ -128,9 +128,9 @@ struct WrittenPolicy {
     namespace_selector: Option<ObjectSelector>,
     #[serde(deserialize_with = "nullable")]
     types: Vec<Direction>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "super::rule::rules")]
     ingress: Vec<CalicoRule>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "super::rule::rules")]
     egress: Vec<CalicoRule>,
     #[serde(deserialize_with = "nullable")]
     do_not_track: bool,
@@ -269,7 +269,7 @@ impl Checked for CalicoNetworkPolicy {
     }
 
     fn mistake_in_file(&self) -> Mistake {
-        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
+        misleading_rule(&self.spec.ingress, &self.spec.egress)
     }
 }
 
@@ -279,7 +279,7 @@ impl Checked for GlobalNetworkPolicy {
     }
 
     fn mistake_in_file(&self) -> Mistake {
-        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
+        misleading_rule(&self.spec.ingress, &self.spec.egress)
     }
 }
 
@@ -289,7 +289,7 @@ impl Checked for StagedNetworkPolicy {
     }
 
     fn mistake_in_file(&self) -> Mistake {
-        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
+        misleading_rule(&self.spec.ingress, &self.spec.egress)
     }
 }
 
@@ -299,7 +299,7 @@ impl Checked for StagedGlobalNetworkPolicy {
     }
 
     fn mistake_in_file(&self) -> Mistake {
-        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
+        misleading_rule(&self.spec.ingress, &self.spec.egress)
     }
 }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::check::{Checked, Mistake};
-use super::rule::{family_conflict_in_rules, mistake_in_rules};
+use super::rule::{misleading_rule, mistake_in_rules};
 use super::{CalicoRule, Resource, kind};
 use crate::label::Labels;
 use crate::meta::nullable;
@@ -20,16 +20,16 @@ pub struct ProfileSpec {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Labels::is_empty")]
     pub labels_to_apply: Labels,
     /// Rules for connections to the endpoints.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "super::rule::rules", skip_serializing_if = "Vec::is_empty")]
     pub ingress: Vec<CalicoRule>,
     /// Rules for connections that the endpoints open.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "super::rule::rules", skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<CalicoRule>,
 }
 
 impl Checked for Profile {
     fn mistake_in_file(&self) -> Mistake {
-        family_conflict_in_rules(&self.spec.ingress, &self.spec.egress)
+        misleading_rule(&self.spec.ingress, &self.spec.egress)
     }
 
     fn mistake(&self) -> Mistake {

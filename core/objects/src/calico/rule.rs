@@ -86,9 +86,10 @@ pub struct EntityRule {
     /// The endpoint must be a backend of this Service. The Service's namespace defaults to the policy's.
     #[serde(with = "service", skip_serializing_if = "Option::is_none")]
     pub services: Option<ObjectName>,
-    /// The client must have looked up the address by one of these names.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
-    pub domains: Vec<DomainPattern>,
+    /// The client must have looked up the address by one of these names. `null` is an empty list: see
+    /// [`CalicoRule::allows_empty_domains`].
+    #[serde(deserialize_with = "written_list", skip_serializing_if = "Option::is_none")]
+    pub domains: Option<Vec<DomainPattern>>,
     /// The port must be one of these.
     #[serde(with = "ports", skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Ports>,
@@ -179,15 +180,26 @@ impl CalicoRule {
 
     /// Returns true if the rule matches servers by DNS name.
     pub fn has_domains(&self) -> bool {
-        !self.destination.domains.is_empty()
+        !self.destination.names().is_empty()
     }
 
-    /// Returns the reason why Calico would reject this rule, although Tartan can evaluate it.
+    /// Returns true if the rule allows traffic, and an empty `domains` is all that selects its servers. Such a rule matches
+    /// nothing. In all other rules, an empty `domains` is ignored.
+    pub fn allows_empty_domains(&self) -> bool {
+        let is_emptied = |end: &EntityRule| end.domains == Some(Vec::new()) && !end.names_more_than_domains();
+        self.action == RuleAction::Allow && is_emptied(&self.destination)
+    }
+
+    /// Returns the reason why a file must not have this rule, although Tartan can evaluate it.
     pub fn rejection_reason(&self) -> Option<&'static str> {
         let mut nets = [&self.source, &self.destination]
             .into_iter()
             .flat_map(|end| end.nets.iter().chain(&end.not_nets));
-        if self.has_no_family() {
+        if self.allows_empty_domains() {
+            Some(
+                "domains is empty, so the rule allows nothing (release 0.3.0 allows every address); add a name, or remove the rule",
+            )
+        } else if self.has_no_family() {
             Some(
                 "the rule can match nothing, because its ipVersion, protocol, nets and notNets have no address family in common",
             )
@@ -234,7 +246,7 @@ impl CalicoRule {
             Some("http needs an ingress rule with the action Allow, and no protocol but TCP")
         } else if self.http.iter().flat_map(|http| &http.paths).any(HttpPath::is_impossible) {
             Some("HTTP paths must begin with / and contain no space, ? or #")
-        } else if !self.source.domains.is_empty()
+        } else if !self.source.names().is_empty()
             || self.has_domains() && (direction, self.action) != (Direction::Egress, RuleAction::Allow)
         {
             Some("domains is allowed only in the destination of egress rules with the action Allow")
@@ -269,9 +281,8 @@ pub(super) fn mistake_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) ->
     })
 }
 
-/// Returns an error for the first rule whose address families conflict. Calico rejects such a rule, because it appears
-/// to protect traffic that it can never match.
-pub(super) fn family_conflict_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) -> Mistake {
+/// Returns an error for the first rule that appears to match traffic which it can never match.
+pub(super) fn misleading_rule(ingress: &[CalicoRule], egress: &[CalicoRule]) -> Mistake {
     [("ingress", ingress), ("egress", egress)].into_iter().find_map(|(key, rules)| {
         let (at, reason) =
             rules.iter().enumerate().find_map(|(at, rule)| Some((at, rule.rejection_reason()?)))?;
@@ -285,7 +296,27 @@ impl IcmpMatch {
     }
 }
 
+fn written_list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<DomainPattern>>, D::Error> {
+    nullable(from).map(Some)
+}
+
+/// Deserializes rules. Drops each empty `domains` that has no effect, because agents before release 0.3.0 reject the key.
+pub(super) fn rules<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<CalicoRule>, D::Error> {
+    let mut rules: Vec<CalicoRule> = nullable(from)?;
+    for rule in &mut rules {
+        rule.source.domains.take_if(|names| names.is_empty());
+        if !rule.allows_empty_domains() {
+            rule.destination.domains.take_if(|names| names.is_empty());
+        }
+    }
+    Ok(rules)
+}
+
 impl EntityRule {
+    pub fn names(&self) -> &[DomainPattern] {
+        self.domains.as_deref().unwrap_or_default()
+    }
+
     fn is_empty(&self) -> bool {
         *self == EntityRule::default()
     }

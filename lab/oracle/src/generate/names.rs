@@ -54,7 +54,7 @@ fn add_rules(dice: &mut Dice, rules: &mut Vec<CalicoRule>, is_global: bool) {
     let random = calico_rule(dice, Direction::Egress, is_global);
     let EntityRule { ports, not_ports, not_nets, .. } = random.destination.clone();
     let destination =
-        EntityRule { domains: patterns(dice), ports, not_ports, not_nets, ..EntityRule::default() };
+        EntityRule { domains: Some(patterns(dice)), ports, not_ports, not_nets, ..EntityRule::default() };
     let by_name = CalicoRule { action: RuleAction::Allow, destination, ..random };
     let destination = EntityRule { selector: Some(selector(dice)), ..EntityRule::default() };
     let by_set = CalicoRule { destination, ..CalicoRule::for_all(RuleAction::Allow) };

@@ -58,7 +58,7 @@ impl RuleMatcher<'_> {
             && !rule.not_icmp.is_some_and(|message| self.is_message(message))
             && self.matches_end(&rule.source, client, Vec::new())
             && self.matches_end(&rule.destination, server, self.sets_by_name(rule))
-            && (!rule.has_domains() || self.cluster.has_looked_up(self.flow, &rule.destination.domains))
+            && (!rule.has_domains() || self.cluster.has_looked_up(self.flow, rule.destination.names()))
     }
 
     /// Returns the network sets that contain the server by one of their names. They can only make a rule allow it.

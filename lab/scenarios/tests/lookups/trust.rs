@@ -104,3 +104,15 @@ fn a_pod_that_takes_over_an_address_inherits_nothing() {
     look_up(&third.netns(), RESOLVER, "h1.allowed.test", 1);
     assert_allowed(&third.netns(), 1);
 }
+
+/// Files with this rule are rejected, but Kubernetes stores it.
+#[test]
+fn a_stored_rule_without_names_allows_nothing_and_is_reported() {
+    let lab = up("--preset canal");
+    let client = lab.netns("default_client");
+    look_up(&client, RESOLVER, "h1.allowed.test", 1);
+    assert_allowed(&client, 1);
+    lab.write_entries(&[("caliconetworkpolicy/default/names".into(), Some(policy(&[]).into_bytes()))]);
+    tartan_scenarios::wait_until("the rule allows nothing", ALLOWED_TIMEOUT, || is_denied(&client, 1, PORT));
+    assert!(condition(&lab, "ObjectInvalid").unwrap().contains("domains is empty"));
+}

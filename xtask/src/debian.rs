@@ -46,6 +46,10 @@ pub(crate) const FOR_ALL_TESTS: &[&str] = &[
     "exabgp",
     "libfaketime",
     "prometheus",
+    "dnsmasq-base",
+    "haproxy",
+    "nginx",
+    "unbound",
 ];
 
 /// The dpkg-query output format. It lists each package twice, because a package may be requested with or without its

@@ -238,6 +238,7 @@ impl<K: NodeKernel> Agent<K> {
             }
             self.flows.poll(self.state.world(), now);
             self.flows.record_denials(self.state.world(), &denied);
+            self.lookups.note_denials(&denied);
             if !is_tick_due && !self.state.is_dirty() {
                 continue;
             }
@@ -419,6 +420,7 @@ impl<K: NodeKernel> Agent<K> {
         if needs.denials {
             let denied = self.denials.refresh(self.kernel.kernel_ref(), self.state.world(), now);
             self.flows.record_denials(self.state.world(), &denied);
+            self.lookups.note_denials(&denied);
         }
         if needs.memory {
             self.state.trim_heap_after_tick();

@@ -130,6 +130,9 @@ pub struct FlowReport {
     /// The IP protocol, address and port of each port that a pod of this node has published on the node.
     #[serde(default)]
     pub published: Vec<(u8, SocketAddr)>,
+    /// The DNS servers whose answers count for rules by name.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub trusted_resolvers: BTreeSet<IpAddr>,
     /// The totals of all connections in the period, grouped by workload pair and port.
     pub sums: Vec<Sum>,
 }
@@ -193,12 +196,21 @@ pub struct Party {
     /// The targets of that name's CNAME records.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<DomainName>,
+    /// The names of the client's other lookups of the address. The connection may be for any of them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub other_names: BTreeSet<DomainName>,
+    /// True if all those lookups had expired when the connection began, so that no rule by name would allow it.
+    #[serde(rename = "lookup_expired", skip_serializing_if = "std::ops::Not::not")]
+    pub is_lookup_expired: bool,
 }
 
 impl Party {
     /// Returns the names by which a rule can match this server.
     pub fn names(&self) -> Vec<DomainName> {
-        self.name.iter().chain(&self.aliases).cloned().collect()
+        if self.is_lookup_expired {
+            return Vec::new();
+        }
+        self.name.iter().chain(&self.aliases).chain(&self.other_names).cloned().collect()
     }
 }
 

@@ -1,10 +1,11 @@
 //! Rules by DNS name: which pods' answers the agent reads, and what their lookups mean for policies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use tartan_lookups::{ClientSettings, Lookup, LookupSource};
+use tartan_api::flows::Party;
+use tartan_lookups::{ClientSettings, Lifetime, Lookup, LookupSource};
 use tartan_model::{Cidr, DomainName, Endpoint, NAME_SERVERS, NameSet, PodName};
 use tartan_objects::network::{LOOKUP_GRACE_SECONDS, Network};
 use tartan_policy::explain::Flow;
@@ -12,15 +13,15 @@ use tartan_policy::explain::Flow;
 use crate::policy::endpoints::EndpointId;
 use crate::{Phase, World, addresses};
 
-/// The usual address of Kubernetes' NodeLocal DNSCache.
-const NODE_LOCAL_CACHE: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 20, 10));
+/// The addresses of Kubernetes' NodeLocal DNSCache: the usual one, and Kubespray's.
+const NODE_LOCAL_CACHES: [Ipv4Addr; 2] = [Ipv4Addr::new(169, 254, 20, 10), Ipv4Addr::new(169, 254, 25, 10)];
 
 /// The World's knowledge about DNS.
 #[derive(Debug, Clone, Default)]
 pub struct Lookups {
     /// Only queries read this. No decision depends on it.
     pub(crate) source: LookupHandle,
-    /// The addresses of the Service `kube-dns`.
+    /// The addresses of Kubernetes' DNS Service.
     pub(crate) cluster_resolvers: Vec<IpAddr>,
 }
 
@@ -49,11 +50,6 @@ pub(crate) enum Age {
 /// Returns the settings for each address of this node's pods.
 pub fn lookup_clients(world: &World) -> BTreeMap<IpAddr, ClientSettings> {
     let pools: Arc<[Cidr]> = world.networks.iter().flat_map(Network::ranges).collect();
-    let usual: Arc<[IpAddr]> = if world.workloads.reports_own_pods() {
-        world.lookups.cluster_resolvers.iter().copied().chain([NODE_LOCAL_CACHE]).collect()
-    } else {
-        NAME_SERVERS.iter().chain(world.local.resolvers()).copied().collect()
-    };
     // A new pod may look up a name as soon as its interface is up.
     let endpoints =
         || world.workloads.endpoints().filter(|it| it.phase != Phase::Leaving).map(|it| &it.endpoint);
@@ -64,19 +60,17 @@ pub fn lookup_clients(world: &World) -> BTreeMap<IpAddr, ClientSettings> {
     let mut clients = BTreeMap::new();
     for endpoint in endpoints() {
         let network = world.networks.get(&endpoint.network);
-        let trusted_resolvers = match network {
-            Some(network) if !network.trusted_resolvers.is_empty() => {
-                network.trusted_resolvers.as_slice().into()
-            }
-            _ => usual.clone(),
-        };
         let settings = ClientSettings {
             owner: format!("{} {}", endpoint.key, endpoint.since_ms),
             addresses: by_pod.get(&(&endpoint.pod, &endpoint.netns.path)).cloned().unwrap_or_default(),
             sets: name_sets(world, endpoint),
-            trusted_resolvers,
+            trusted_resolvers: resolvers_of(world, network).into(),
             pools: pools.clone(),
-            grace_seconds: network.map_or(LOOKUP_GRACE_SECONDS, |network| network.lookup_grace_seconds),
+            lifetime: Lifetime {
+                grace_seconds: network.map_or(LOOKUP_GRACE_SECONDS, |network| network.lookup_grace_seconds),
+                renews: network.is_some_and(|network| network.lookup_renewal),
+            },
+            is_provisional: !world.local.in_sync(),
         };
         clients.extend(endpoint.addresses.iter().map(|address| (*address, settings.clone())));
     }
@@ -112,10 +106,35 @@ pub(crate) fn names(world: &World, flow: &Flow, age: Age) -> Vec<DomainName> {
     lookups.iter().filter(counts).flat_map(|lookup| lookup.names.iter().cloned()).collect()
 }
 
-/// Returns the names of the latest lookup of a connection's server from a trusted resolver.
-pub(crate) fn latest_names(world: &World, flow: &Flow) -> Option<Arc<[DomainName]>> {
-    let mut lookups = of_flow(world, flow).into_iter();
-    lookups.find(|lookup| lookup.untrusted.is_none() && !lookup.names.is_empty()).map(|lookup| lookup.names)
+/// Records the names by which the client has looked up a connection's server at trusted resolvers. Expired lookups count only
+/// if there is no other. Returns true in that case.
+pub(crate) fn name_server(world: &World, flow: &Flow, server: &mut Party) -> bool {
+    let mut lookups = of_flow(world, flow);
+    lookups.retain(|lookup| lookup.untrusted.is_none() && !lookup.names.is_empty());
+    let is_expired = lookups.iter().all(|lookup| lookup.is_expired);
+    lookups.retain(|lookup| lookup.is_expired == is_expired);
+    let Some(latest) = lookups.first() else { return false };
+    server.name = latest.names.first().cloned();
+    server.aliases = latest.names.iter().skip(1).cloned().collect();
+    let asked = lookups.iter().filter_map(|lookup| lookup.names.first());
+    server.other_names = asked.filter(|name| server.name.as_ref() != Some(name)).cloned().collect();
+    is_expired
+}
+
+/// Returns the resolvers that any network trusts.
+pub fn trusted_resolvers(world: &World) -> BTreeSet<IpAddr> {
+    world.networks.iter().flat_map(|network| resolvers_of(world, Some(network))).collect()
+}
+
+/// Returns the resolvers whose answers count for a network's pods.
+pub(crate) fn resolvers_of(world: &World, network: Option<&Network>) -> Vec<IpAddr> {
+    if let Some(network) = network.filter(|network| !network.trusted_resolvers.is_empty()) {
+        network.trusted_resolvers.clone()
+    } else if world.workloads.reports_own_pods() {
+        world.lookups.cluster_resolvers.iter().copied().chain(NODE_LOCAL_CACHES.map(IpAddr::V4)).collect()
+    } else {
+        NAME_SERVERS.iter().chain(world.local.resolvers()).copied().collect()
+    }
 }
 
 pub(crate) fn failure(world: &World) -> Option<String> {

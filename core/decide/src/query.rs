@@ -33,7 +33,7 @@ pub use crate::dns::{
 pub use crate::ipam::blocks::{is_only_full, pool_blocks};
 pub use crate::ipam::calico::pools_shared_with_calico;
 pub use crate::ipam::request::{admits, admits_pod};
-pub use crate::lookups::{local_pod_at, lookup_clients};
+pub use crate::lookups::{local_pod_at, lookup_clients, trusted_resolvers};
 pub use crate::networks::conflict::{conflicts, pool_conflict};
 pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};
 pub use crate::paths::encryption::shared_key;
@@ -52,8 +52,8 @@ pub use explain::service::{ServiceTargets, service_targets};
 pub use explain::{explain, explain_service};
 pub use fast_path::{NoFastPath, fast_path, pod_link, tracks_connections};
 pub use flows::{
-    DeniedPacket, NoFlowLog, describe_connection, describe_denial, evaluate_connections,
-    evaluate_with_stand_ins, logged_ranges, node_and_name_at, published_ports,
+    DeniedPacket, NoFlowLog, describe_connection, describe_denial, describe_new_connection,
+    evaluate_connections, evaluate_with_stand_ins, logged_ranges, node_and_name_at, published_ports,
 };
 pub use forecast::{
     allowed_connections, ending_connections, is_group_address, lint_policies, skipped_groups,

@@ -144,7 +144,7 @@ fn in_order<T>(table: BTreeMap<T, usize>) -> impl Iterator<Item = T> {
 }
 
 fn millis(time: &str) -> Option<u64> {
-    let since_1970 = humantime::parse_rfc3339(time).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+    let since_1970 = crate::parse_time(time)?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
     since_1970.as_millis().try_into().ok()
 }
 
@@ -159,6 +159,8 @@ fn party(end: &EndRow) -> Party {
         labels,
         name: end.name.clone(),
         aliases: end.aliases.clone(),
+        other_names: end.other_names.clone(),
+        is_lookup_expired: end.is_lookup_expired,
     }
 }
 

@@ -127,7 +127,10 @@ pub fn edges_of(flows: &[Flow<'_>]) -> (Vec<Edge>, Vec<usize>) {
 }
 
 /// A party without its labels.
-type Identity<'a> = (PartyKind, Option<&'a str>, Option<&'a str>, Option<&'a str>, Option<&'a DomainName>);
+type Identity<'a> = (PartyKind, Option<&'a str>, Option<&'a str>, Option<&'a str>, DnsNames<'a>);
+
+/// A server's latest name and its other names, and whether their lookups had expired.
+type DnsNames<'a> = (Option<&'a DomainName>, &'a BTreeSet<DomainName>, bool);
 
 /// The ends, the protocol and port, and whether the connections were denied.
 type EdgeKey<'a> = (Identity<'a>, Identity<'a>, (u8, u16), bool);
@@ -138,7 +141,7 @@ fn identity(party: &Party) -> Identity<'_> {
         party.namespace.as_deref(),
         party.workload.as_deref(),
         party.node.as_deref(),
-        party.name.as_ref(),
+        (party.name.as_ref(), &party.other_names, party.is_lookup_expired),
     )
 }
 

@@ -44,8 +44,7 @@ pub(crate) fn description(client: &str, server: &str) -> Description {
         workload: None,
         node: Some(node.into()),
         labels: labels(&format!("app={name}")),
-        name: None,
-        aliases: Vec::new(),
+        ..Party::default()
     };
     let decision = Decision { verdict: Verdict::Allow, rule: None, matched: Vec::new(), is_explained: true };
     Description { parties: [pod(client, "n1"), pod(server, "n2")], since: [0; 2], decision, path: None }

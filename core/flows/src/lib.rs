@@ -25,6 +25,7 @@ mod snapshot;
 mod store;
 pub mod suggest;
 mod sums;
+mod time;
 mod workload;
 
 pub use collected::Collected;
@@ -37,4 +38,5 @@ pub use merge::{Flow, FlowEnd, MAX_CLOCK_DIFFERENCE_MS, Sighting, merge_records}
 pub use preview::{Pods, Preview};
 pub use snapshot::Snapshot;
 pub use store::FlowStore;
+pub use time::parse_time;
 pub use workload::{stable_labels, workload_name};

@@ -38,8 +38,7 @@ impl Pods {
                 workload: Some(workload_name(row.pod.name.as_str(), &row.labels)),
                 node: Some(row.node),
                 labels: row.labels,
-                name: None,
-                aliases: Vec::new(),
+                ..Party::default()
             };
             pods.used.extend(&row.addresses);
             pods.by_workload.entry(key(&party)).or_default().push((party, row.addresses));

@@ -1,6 +1,6 @@
 //! The JSON of `tartan flows` and of exported records. Field names are stable, and a field that is not known is null.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
@@ -80,6 +80,12 @@ pub struct EndRow {
     /// The targets of that name's CNAME records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<DomainName>,
+    /// The names of the client's other lookups of the address. The connection may be for any of them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub other_names: BTreeSet<DomainName>,
+    /// True if all those lookups had expired when the connection began, so that no rule by name would allow it.
+    #[serde(default, rename = "lookup_expired", skip_serializing_if = "std::ops::Not::not")]
+    pub is_lookup_expired: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,6 +147,8 @@ impl FlowRow {
             labels: party.labels.clone(),
             name: party.name.clone(),
             aliases: party.aliases.clone(),
+            other_names: party.other_names.clone(),
+            is_lookup_expired: party.is_lookup_expired,
         };
         let service = (flow.target != flow.destination.address).then(|| service_name(flow.target));
         FlowRow {

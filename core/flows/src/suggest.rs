@@ -42,6 +42,8 @@ pub struct Cluster {
     pub pools: Vec<Cidr>,
     /// All addresses from which nodes connect to pods.
     pub node_addresses: BTreeSet<IpAddr>,
+    /// The DNS servers whose answers count for rules by name.
+    pub trusted_resolvers: BTreeSet<IpAddr>,
     /// The protocols and ports that each workload has published on its nodes.
     pub published: BTreeMap<WorkloadName, BTreeSet<(u8, u16)>>,
 }
@@ -191,8 +193,8 @@ impl<'a> Suggester<'a> {
         policies.into_values().flatten().collect()
     }
 
-    /// Returns a policy that isolates all pods of a namespace. They may still use the cluster's DNS servers among these edges,
-    /// so that a new workload shows which connections it needs.
+    /// Returns a policy that isolates all pods of a namespace. They may still use the DNS servers among these edges that are
+    /// in the cluster or trusted, so that a new workload shows which connections it needs.
     pub fn default_deny(&mut self, namespace: &str, edges: &[&Edge]) -> Policy {
         let rules = Side::ALL.map(|side| (side, BTreeMap::new())).into();
         let mut policy = Policy {
@@ -202,9 +204,21 @@ impl<'a> Suggester<'a> {
             names: BTreeMap::new(),
             rules,
         };
-        let is_of_cluster = |edge: &Edge| edge.destination.kind == PartyKind::Pod || is_node_resolver(edge);
-        for edge in edges.iter().filter(|edge| is_dns(edge) && edge.is_answered && is_of_cluster(edge)) {
-            self.add_rule(&mut policy, edge, Side::Egress);
+        for edge in edges.iter().filter(|edge| is_dns(edge) && edge.is_answered) {
+            if edge.destination.kind == PartyKind::Pod || is_node_resolver(edge) {
+                self.add_rule(&mut policy, edge, Side::Egress);
+                continue;
+            }
+            for address in edge.addresses.intersection(&self.cluster.trusted_resolvers) {
+                let rule = policy.rule(Side::Egress, "trusted DNS servers".into());
+                rule.peers.insert(Peer::Range { cidr: Cidr::host(*address), except: Vec::new() });
+                rule.ports.extend([(TCP, DNS_PORT), (UDP, DNS_PORT)]);
+            }
+        }
+        if policy.rules.values().all(BTreeMap::is_empty) {
+            self.warnings.insert(
+                "default-deny also denies DNS, because no lookup at a trusted resolver was observed".into(),
+            );
         }
         policy
     }
@@ -264,7 +278,8 @@ impl<'a> Suggester<'a> {
         }
         // A DNS server is never allowed by name, because resolving the name would require that server.
         if let Some(name) = peer.name.as_ref().filter(|_| side == Side::Egress && !is_dns(edge)) {
-            policy.names.entry(port).or_default().insert(name.clone());
+            policy.names.entry(port).or_default().extend(peer.other_names.iter().chain([name]).cloned());
+            self.warnings.extend(expired_lookup(subject, peer));
             return;
         }
         let (name, peers) = match (side, peer.kind) {
@@ -384,6 +399,18 @@ impl<'a> Suggester<'a> {
         self.selectors.insert(key, selector.clone());
         selector
     }
+}
+
+/// Explains why no rule by name allows a connection, if the client's lookup of the server had expired.
+pub fn expired_lookup(client: &Party, server: &Party) -> Option<String> {
+    server.is_lookup_expired.then(|| {
+        format!(
+            "{} connected to {} after its DNS lookup had expired, which no rule by name allows; set lookupRenewal: true or \
+             raise lookupGraceSeconds in the ClusterNetwork, and ignore earlier traffic with --since",
+            full_name(client),
+            full_name(server)
+        )
+    })
 }
 
 /// Returns the namespace and the name of a party's workload.

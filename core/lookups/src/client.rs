@@ -1,6 +1,6 @@
 //! The lookups that count for one address of a pod.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, NameSet};
 
 use crate::Sender;
+use crate::aliases::Aliases;
 use crate::server::{Entry, Server};
 use crate::streams::Streams;
 
@@ -15,6 +16,8 @@ use crate::streams::Streams;
 pub const MAX_PER_CLIENT: usize = 10_000;
 /// The bytes of answers per second that are read for one pod, which is also half of the largest burst.
 const BYTES_PER_SECOND: u64 = 1 << 20;
+/// An address is allowed for at least this long, so that a TTL of 0 works without a grace period.
+const MIN_LIFETIME_MS: u64 = 1_000;
 /// How long the elements of a former rule are kept, so that they outlast the rule in the kernel.
 const RETIRE_DELAY_MS: u64 = 10_000;
 
@@ -30,8 +33,26 @@ pub struct ClientSettings {
     pub trusted_resolvers: Arc<[IpAddr]>,
     /// The ranges of pods, which rules by name never match. A name must not bypass a rule about labels.
     pub pools: Arc<[Cidr]>,
+    pub lifetime: Lifetime,
+    /// True until the agent has read its store. `lifetime` is then only a default, and does not replace a known one.
+    pub is_provisional: bool,
+}
+
+/// The settings that determine how long an address is allowed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lifetime {
     /// How long an address stays allowed after its TTL.
     pub grace_seconds: u32,
+    /// True if each use of an address restarts its grace period.
+    #[serde(default)]
+    pub renews: bool,
+}
+
+impl Lifetime {
+    /// Returns how long an address with this TTL is allowed.
+    pub(crate) fn ms(self, ttl_seconds: u32) -> u64 {
+        ((u64::from(ttl_seconds) + u64::from(self.grace_seconds)) * 1000).max(MIN_LIFETIME_MS)
+    }
 }
 
 /// The lookups of one address, as they are stored for the next agent.
@@ -40,7 +61,10 @@ pub struct SavedClient {
     pub(crate) address: IpAddr,
     pub(crate) owner: String,
     /// The next agent needs this before it has read its store.
-    pub(crate) grace_seconds: u32,
+    #[serde(flatten)]
+    pub(crate) lifetime: Lifetime,
+    #[serde(default)]
+    pub(crate) aliases: Aliases,
     pub(crate) entries: Vec<(IpAddr, Entry)>,
 }
 
@@ -53,22 +77,58 @@ pub(crate) struct Client {
     pub(crate) servers: BTreeMap<IpAddr, Server>,
     /// The sum of the servers' weights.
     pub(crate) weight: usize,
-    /// No element expires before this time.
+    /// No lookup expires before this time.
     next_expiry: u64,
+    /// The last time that the pod's connections were read.
+    checked_at: u64,
+    pub(crate) aliases: Aliases,
     pub(crate) streams: Streams,
     /// The bytes that may be read, and the time at which that was so.
     budget: (u64, u64),
 }
 
 impl Client {
-    pub(crate) fn new(address: IpAddr, settings: ClientSettings) -> Client {
-        let (retired, servers, streams) = Default::default();
+    pub(crate) fn new(address: IpAddr, settings: ClientSettings, now: u64) -> Client {
+        let (retired, servers, aliases, streams) = Default::default();
         let budget = (2 * BYTES_PER_SECOND, 0);
-        Client { address, settings, retired, servers, weight: 0, next_expiry: u64::MAX, streams, budget }
+        Client {
+            address,
+            settings,
+            retired,
+            servers,
+            weight: 0,
+            next_expiry: u64::MAX,
+            checked_at: now,
+            aliases,
+            streams,
+            budget,
+        }
     }
 
     pub(crate) fn has_rules(&self) -> bool {
         !self.settings.sets.is_empty()
+    }
+
+    /// Returns the time with which expiry is compared. With renewal, an address expires only once it has been found unused.
+    pub(crate) fn clock(&self, now: u64) -> u64 {
+        if self.settings.lifetime.renews { self.checked_at } else { now }
+    }
+
+    /// Renews the lookups of the servers to which the pod is connected. Returns true if one of those servers had expired.
+    pub(crate) fn renew(&mut self, connected: &BTreeSet<[IpAddr; 2]>, now: u64, send: Sender<'_>) -> bool {
+        let until = now + self.settings.lifetime.ms(0);
+        let mut has_revived = false;
+        for (server, known) in &mut self.servers {
+            known.is_connected = connected.contains(&[self.address, *server]);
+            if known.is_connected && self.settings.lifetime.renews {
+                has_revived |= known.expires_at() <= self.checked_at;
+                known.renew(self.checked_at, until);
+                known.synchronize([self.address, *server], false, now, send);
+                self.next_expiry = self.next_expiry.min(until);
+            }
+        }
+        self.checked_at = now;
+        has_revived
     }
 
     /// Returns true if the pod's budget has room for a packet.
@@ -98,14 +158,40 @@ impl Client {
         self.servers.insert(server, known);
     }
 
-    pub(crate) fn configure(&mut self, settings: ClientSettings, now: u64, send: Sender<'_>) {
+    pub(crate) fn configure(&mut self, mut settings: ClientSettings, now: u64, send: Sender<'_>) {
+        if settings.is_provisional {
+            settings.lifetime = self.settings.lifetime;
+        }
         let old = std::mem::replace(&mut self.settings, settings);
+        if old.lifetime != self.settings.lifetime {
+            self.change_lifetime(old.lifetime, now);
+        }
         let new = &self.settings;
         if (&old.sets, &old.pools, &old.trusted_resolvers) != (&new.sets, &new.pools, &new.trusted_resolvers)
+            || old.lifetime != new.lifetime
         {
             self.retired.extend(old.sets.into_iter().map(|set| (set, now + RETIRE_DELAY_MS)));
             self.retired.retain(|(old, _)| self.settings.sets.iter().all(|set| set.id != old.id));
             self.reassign(now, send);
+        }
+    }
+
+    /// Applies new settings to the known lookups. Turning renewal on also allows the addresses that the pod is being denied.
+    fn change_lifetime(&mut self, old: Lifetime, now: u64) {
+        let new = self.settings.lifetime;
+        let starts_renewal = new.renews && !old.renews;
+        if starts_renewal {
+            self.checked_at = now;
+        }
+        for known in self.servers.values_mut() {
+            let is_wanted = known.denied_at >= known.expires_at();
+            for entry in &mut known.entries {
+                let withdrawn = if new.renews { 0 } else { std::mem::take(&mut entry.renewed_ms) };
+                entry.expires_at = (entry.expires_at + new.ms(0)).saturating_sub(old.ms(0) + withdrawn);
+            }
+            if starts_renewal && is_wanted {
+                known.renew(now, now + new.ms(0));
+            }
         }
     }
 
@@ -124,19 +210,23 @@ impl Client {
         !self.retired.is_empty()
     }
 
-    /// Expires the set elements that are due. Also removes those of deleted rules, unless `keeps_former_rules` is set.
-    pub(crate) fn expire(&mut self, keeps_former_rules: bool, now: u64, send: Sender<'_>) {
+    /// Expires the set elements that are due. Also removes those of deleted rules, unless `keeps_former_rules` is set. Returns
+    /// true if a lookup may have expired.
+    pub(crate) fn expire(&mut self, keeps_former_rules: bool, now: u64, send: Sender<'_>) -> bool {
+        let clock = self.clock(now);
+        let is_due = self.next_expiry <= clock;
         if !keeps_former_rules && self.retired.extract_if(.., |(_, until)| *until <= now).count() > 0 {
             self.reassign(now, send);
-        } else if self.next_expiry <= now {
+        } else if is_due {
             self.next_expiry = u64::MAX;
             for (server, known) in &mut self.servers {
                 if known.elements.iter().any(|(_, is_expired)| !is_expired) {
-                    known.synchronize([self.address, *server], false, now, send);
-                    self.next_expiry = self.next_expiry.min(next_expiry(known, now));
+                    known.synchronize([self.address, *server], false, clock, send);
                 }
+                self.next_expiry = self.next_expiry.min(next_expiry(known, clock));
             }
         }
+        is_due
     }
 
     pub(crate) fn remove(&mut self, server: IpAddr, send: Sender<'_>) {
@@ -185,6 +275,7 @@ impl Client {
     }
 
     fn put(&mut self, server: IpAddr, mut known: Server, repeats: bool, now: u64, send: Sender<'_>) {
+        let now = self.clock(now);
         known.synchronize([self.address, server], repeats, now, send);
         self.next_expiry = self.next_expiry.min(next_expiry(&known, now));
         self.weight += known.weight();
@@ -193,6 +284,5 @@ impl Client {
 }
 
 fn next_expiry(server: &Server, now: u64) -> u64 {
-    let allowing = server.entries.iter().filter(|entry| !entry.sets.is_empty());
-    allowing.map(|entry| entry.expires_at).filter(|at| *at > now).min().unwrap_or(u64::MAX)
+    server.entries.iter().map(|entry| entry.expires_at).filter(|at| *at > now).min().unwrap_or(u64::MAX)
 }

@@ -3,6 +3,7 @@
 //! A [`LookupTable`] takes the IP packets of answers, and sends the kernel the messages that allow, expire and remove addresses.
 //! Times are milliseconds on a clock that continues across restarts of the agent.
 
+mod aliases;
 mod answer;
 mod client;
 mod server;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use tartan_dataplane::lookups::Message;
 use tartan_model::DomainName;
 
-pub use client::{ClientSettings, MAX_PER_CLIENT, SavedClient};
+pub use client::{ClientSettings, Lifetime, MAX_PER_CLIENT, SavedClient};
 pub use table::{Counters, LookupTable, MAX_TOTAL};
 
 /// Sends a message to the kernel.
@@ -34,6 +35,8 @@ pub struct Lookup {
     /// The resolver, if it is not trusted.
     pub untrusted: Option<IpAddr>,
     pub is_expired: bool,
+    /// True if the lookup would have expired, had the pod not kept using the address.
+    pub is_renewed: bool,
 }
 
 /// Read access to the lookups of this node's pods. Results begin with the latest lookup.

@@ -23,6 +23,9 @@ pub(crate) struct Entry {
     pub(crate) untrusted: Option<IpAddr>,
     pub(crate) seen_at: u64,
     pub(crate) expires_at: u64,
+    /// The part of `expires_at` that the pod's connections have added.
+    #[serde(default)]
+    pub(crate) renewed_ms: u64,
     /// The IDs of the name sets that this lookup satisfies.
     #[serde(skip)]
     pub(crate) sets: Vec<u64>,
@@ -36,6 +39,8 @@ pub(crate) struct Server {
     pub(crate) elements: Vec<(u64, bool)>,
     /// True if conntrack had a connection to this address when it was last read.
     pub(crate) is_connected: bool,
+    /// The last time that a connection was denied because the lookups had expired.
+    pub(crate) denied_at: u64,
 }
 
 impl Entry {
@@ -45,6 +50,7 @@ impl Entry {
             names: self.names.clone(),
             untrusted: self.untrusted,
             is_expired: self.expires_at <= now,
+            is_renewed: (self.expires_at.saturating_sub(self.renewed_ms)..self.expires_at).contains(&now),
         }
     }
 }
@@ -57,6 +63,21 @@ impl Server {
 
     pub(crate) fn expires_at(&self) -> u64 {
         self.entries.iter().map(|entry| entry.expires_at).max().unwrap_or(0)
+    }
+
+    /// Returns the time since which the pod has neither had a valid lookup nor needed one.
+    pub(crate) fn unused_since(&self) -> u64 {
+        self.expires_at().max(self.denied_at)
+    }
+
+    /// Keeps the lookups valid until a time. If some have expired by `now` and others have not, the pod is using the latter.
+    pub(crate) fn renew(&mut self, now: u64, until: u64) {
+        let mut trusted = self.entries.iter().filter(|entry| entry.untrusted.is_none());
+        let has_valid = trusted.any(|entry| entry.expires_at > now);
+        for entry in self.entries.iter_mut().filter(|entry| entry.expires_at > now || !has_valid) {
+            entry.renewed_ms += until.saturating_sub(entry.expires_at);
+            entry.expires_at = entry.expires_at.max(until);
+        }
     }
 
     /// Adds or renews a lookup. Returns true unless it only repeats the latest one.

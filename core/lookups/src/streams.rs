@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use etherparse::TcpSlice;
+use etherparse::{PacketBuilder, TcpSlice};
 
 /// Maximum number of streams of one pod, and of the bytes that they buffer. The oldest streams are dropped.
 const MAX_STREAMS: usize = 256;
 const MAX_BUFFERED: usize = 512 << 10;
 /// Maximum number of segments that wait for an earlier one.
 const MAX_EARLY_SEGMENTS: usize = 128;
+const HOP_LIMIT: u8 = 64;
 
 /// The streams by their resolver and by the pod's port.
 #[derive(Debug, Default)]
@@ -29,8 +30,13 @@ struct Stream {
 }
 
 impl Streams {
-    /// Takes a segment, and returns the messages that it completes.
-    pub(crate) fn take(&mut self, resolver: IpAddr, segment: &TcpSlice<'_>, now: u64) -> Vec<Vec<u8>> {
+    /// Takes a segment, and returns the messages that it completes. Returns `None` if its stream is unknown.
+    pub(crate) fn take(
+        &mut self,
+        resolver: IpAddr,
+        segment: &TcpSlice<'_>,
+        now: u64,
+    ) -> Option<Vec<Vec<u8>>> {
         let (key, mut sequence) = ((resolver, segment.destination_port()), segment.sequence_number());
         if segment.syn() {
             if segment.ack() && self.0.get(&key).is_none_or(|stream| stream.initial != sequence) {
@@ -48,7 +54,7 @@ impl Streams {
             }
             sequence = sequence.wrapping_add(1);
         }
-        let Some(stream) = self.0.get_mut(&key) else { return Vec::new() };
+        let stream = self.0.get_mut(&key)?;
         stream.used_at = now;
         let messages = stream.take(sequence, segment.payload());
         let end = sequence.wrapping_add(segment.payload().len() as u32);
@@ -61,8 +67,21 @@ impl Streams {
             let oldest = self.0.iter().min_by_key(|(_, stream)| stream.used_at).map(|(key, _)| *key);
             self.0.retain(|key, _| Some(*key) != oldest);
         }
-        messages
+        Some(messages)
     }
+}
+
+/// Returns an IP packet that resets the pod's end of a stream. It has the segment's sequence number, which the pod expects.
+pub(crate) fn reset_for(resolver: IpAddr, pod: IpAddr, segment: &TcpSlice<'_>) -> Option<Vec<u8>> {
+    let ip = match (resolver, pod) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => PacketBuilder::ipv4(from.octets(), to.octets(), HOP_LIMIT),
+        (IpAddr::V6(from), IpAddr::V6(to)) => PacketBuilder::ipv6(from.octets(), to.octets(), HOP_LIMIT),
+        _ => return None,
+    };
+    let tcp = ip.tcp(segment.source_port(), segment.destination_port(), segment.sequence_number(), 0);
+    let mut packet = Vec::new();
+    tcp.rst().write(&mut packet, &[]).ok()?;
+    Some(packet)
 }
 
 impl Stream {

@@ -11,14 +11,13 @@ use tartan_model::DomainName;
 use crate::answer::Answer;
 use crate::client::{Client, ClientSettings, MAX_PER_CLIENT, SavedClient};
 use crate::server::Entry;
+use crate::streams::reset_for;
 use crate::{Lookup, Sender};
 
 /// Maximum number of servers of all pods together. Beyond it, the pod with the most loses some.
 pub const MAX_TOTAL: usize = 262_144;
 /// How long an expired address without a connection is remembered, for `tartan explain`.
 const KEEP_EXPIRED_MS: u64 = 600_000;
-/// An address is allowed for at least this long, so that a TTL of 0 works without a grace period.
-const MIN_LIFETIME_MS: u64 = 1_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Counters {
@@ -28,10 +27,14 @@ pub struct Counters {
     pub over_budget: u64,
     /// The allowed addresses that were removed to make room for others.
     pub evicted: u64,
-    /// Changes whenever an address gets another name.
+    /// Changes whenever an address gets another name, or a lookup expires or becomes valid again.
     pub version: u64,
     /// The latest answer that a rule by name did not accept because of its resolver: the time, the pod and the resolver.
     pub untrusted: Option<(u64, IpAddr, IpAddr)>,
+    /// The latest connection that was denied after its lookup had expired: the time, the pod and the server.
+    pub expired: Option<(u64, IpAddr, IpAddr)>,
+    /// The TCP segments that were replaced by a reset, because the beginning of their stream was missed.
+    pub reset: u64,
 }
 
 #[derive(Debug, Default)]
@@ -54,31 +57,31 @@ impl LookupTable {
     ) -> LookupTable {
         let mut clients: BTreeMap<IpAddr, Client> = clients
             .into_iter()
-            .map(|(address, settings)| (address, Client::new(address, settings)))
+            .map(|(address, settings)| (address, Client::new(address, settings, now)))
             .collect();
         for saved in &saved {
-            clients
-                .entry(saved.address)
-                .and_modify(|client| client.settings.grace_seconds = saved.grace_seconds);
+            clients.entry(saved.address).and_modify(|client| client.settings.lifetime = saved.lifetime);
         }
         for (element, is_expired) in elements {
             let Some(client) = clients.get_mut(&element.client) else {
                 send(Message::Remove(element));
                 continue;
             };
-            let expires_at = if is_expired { now } else { now + lifetime_ms(0, &client.settings) };
+            let expires_at = if is_expired { now } else { now + client.settings.lifetime.ms(0) };
             let entry = Entry {
                 names: [].into(),
                 resolver: None,
                 untrusted: None,
                 seen_at: now,
                 expires_at,
+                renewed_ms: 0,
                 sets: vec![element.set],
             };
             client.restore(element.server, entry, Some((element.set, is_expired)));
         }
-        for SavedClient { address, owner, entries, .. } in saved {
+        for SavedClient { address, owner, entries, aliases, .. } in saved {
             if let Some(client) = clients.get_mut(&address).filter(|client| client.settings.owner == owner) {
+                client.aliases = aliases;
                 entries.into_iter().for_each(|(server, entry)| client.restore(server, entry, None));
             }
         }
@@ -98,11 +101,16 @@ impl LookupTable {
             SavedClient {
                 address: *address,
                 owner: client.settings.owner.clone(),
-                grace_seconds: client.settings.grace_seconds,
+                lifetime: client.settings.lifetime,
+                aliases: client.aliases.clone(),
                 entries: entries.collect(),
             }
         };
-        self.clients.iter().filter(|(_, client)| client.weight > 0).map(saved).collect()
+        self.clients
+            .iter()
+            .filter(|(_, client)| client.weight > 0 || !client.aliases.is_empty())
+            .map(saved)
+            .collect()
     }
 
     /// Sets the pods. An address that is gone, or has another owner, loses its lookups at once. New rules get the addresses of
@@ -119,10 +127,11 @@ impl LookupTable {
         for (address, settings) in wanted {
             let had_rules = self.clients.get(&address).map(Client::has_rules);
             let client =
-                self.clients.entry(address).or_insert_with(|| Client::new(address, settings.clone()));
+                self.clients.entry(address).or_insert_with(|| Client::new(address, settings.clone(), now));
             if had_rules != Some(!settings.sets.is_empty()) {
                 send(interest(address, &settings));
             }
+            self.counters.version += u64::from(client.settings.lifetime != settings.lifetime);
             client.configure(settings, now, send);
         }
         self.enforce_limits(send);
@@ -150,8 +159,11 @@ impl LookupTable {
     }
 
     /// Learns from an IP packet from port 53 to a pod. For UDP, the kernel has checked that it answers a query of that pod.
-    pub fn observe(&mut self, packet: &[u8], now: u64, send: Sender<'_>) {
-        let Ok(SlicedPacket { net, transport, .. }) = SlicedPacket::from_ip(packet) else { return };
+    ///
+    /// Returns a TCP reset if rules need the packet's stream, and it cannot be read. Delivering that instead of the packet makes
+    /// the pod open a new stream.
+    pub fn observe(&mut self, packet: &[u8], now: u64, send: Sender<'_>) -> Option<Vec<u8>> {
+        let SlicedPacket { net, transport, .. } = SlicedPacket::from_ip(packet).ok()?;
         let (resolver, pod): (IpAddr, IpAddr) = match net {
             Some(NetSlice::Ipv4(ip)) => {
                 (ip.header().source_addr().into(), ip.header().destination_addr().into())
@@ -159,24 +171,39 @@ impl LookupTable {
             Some(NetSlice::Ipv6(ip)) => {
                 (ip.header().source_addr().into(), ip.header().destination_addr().into())
             }
-            _ => return,
+            _ => return None,
         };
-        let Some(client) = self.clients.get_mut(&pod) else { return };
+        let client = self.clients.get_mut(&pod)?;
         if !client.admit(packet.len(), now) {
             self.counters.over_budget += 1;
-            return;
+            return None;
         }
-        let answers: Vec<Answer> = match transport {
-            Some(TransportSlice::Udp(datagram)) => Answer::parse(datagram.payload()).into_iter().collect(),
-            Some(TransportSlice::Tcp(segment)) => client
-                .streams
-                .take(resolver, &segment, now)
-                .iter()
-                .filter_map(|it| Answer::parse(it))
-                .collect(),
-            _ => return,
+        let is_trusted = client.settings.trusted_resolvers.contains(&resolver);
+        let parsed: Vec<Answer> = match transport? {
+            TransportSlice::Udp(datagram) => Answer::parse(datagram.payload())?,
+            TransportSlice::Tcp(segment) => match client.streams.take(resolver, &segment, now) {
+                Some(messages) => messages.iter().filter_map(|it| Answer::parse(it)).flatten().collect(),
+                None if is_trusted && client.has_rules() && !segment.payload().is_empty() => {
+                    self.counters.reset += 1;
+                    return reset_for(resolver, pod, &segment);
+                }
+                None => return None,
+            },
+            _ => return None,
         };
+        let mut answers = Vec::new();
+        for answer in parsed {
+            if is_trusted {
+                client.aliases.remember(&answer, now);
+            }
+            if !answer.addresses.is_empty() {
+                self.counters.answers += 1;
+                let chains = client.aliases.chains(&answer.names, now);
+                answers.extend(chains.into_iter().map(|names| Answer { names, ..answer.clone() }));
+            }
+        }
         answers.iter().for_each(|answer| self.learn([pod, resolver], answer, now, send));
+        None
     }
 
     fn learn(&mut self, [pod, resolver]: [IpAddr; 2], answer: &Answer, now: u64, send: Sender<'_>) {
@@ -186,7 +213,6 @@ impl LookupTable {
             return;
         };
         let untrusted = Some(resolver).filter(|resolver| !trusted_resolvers.contains(resolver));
-        self.counters.answers += 1;
         for own in addresses.clone() {
             let Some(client) = self.clients.get_mut(&own) else { continue };
             for (server, ttl) in
@@ -197,13 +223,14 @@ impl LookupTable {
                 {
                     self.counters.untrusted = Some((now, pod, resolver));
                 }
-                let expires_at = now + lifetime_ms(*ttl, &client.settings);
+                let expires_at = now + client.settings.lifetime.ms(*ttl);
                 let entry = Entry {
                     names: answer.names.clone(),
                     resolver: Some(resolver),
                     untrusted,
                     seen_at: now,
                     expires_at,
+                    renewed_ms: 0,
                     sets: Vec::new(),
                 };
                 // Make room first, so that the new address is not the one that is evicted.
@@ -229,7 +256,21 @@ impl LookupTable {
 
     /// Stops new connections to the addresses whose time has passed.
     pub fn expire(&mut self, now: u64, send: Sender<'_>) {
-        self.clients.values_mut().for_each(|client| client.expire(self.keeps_former_rules, now, send));
+        for client in self.clients.values_mut() {
+            self.counters.version += u64::from(client.expire(self.keeps_former_rules, now, send));
+        }
+    }
+
+    /// Records a denied connection. If its lookup has expired, the lookup is remembered for as long as the pod keeps trying.
+    pub fn note_denial(&mut self, client: IpAddr, server: IpAddr, now: u64) {
+        let known = self.clients.get_mut(&client).and_then(|client| client.servers.get_mut(&server));
+        if let Some(known) = known
+            && !known.elements.is_empty()
+            && known.elements.iter().all(|(_, is_expired)| *is_expired)
+        {
+            known.denied_at = now;
+            self.counters.expired = Some((now, client, server));
+        }
     }
 
     /// Returns true if the addresses of a rule that has changed are still kept.
@@ -240,13 +281,15 @@ impl LookupTable {
     /// Returns the pods' addresses whose connections [`LookupTable::sweep`] needs to know.
     pub fn clients_to_sweep(&self, now: u64) -> BTreeSet<IpAddr> {
         let is_due = |client: &Client| {
-            client.weight > MAX_PER_CLIENT / 2
-                || client.servers.values().any(|server| server.expires_at() + KEEP_EXPIRED_MS <= now)
+            client.settings.lifetime.renews && client.weight > 0
+                || client.weight > MAX_PER_CLIENT / 2
+                || client.servers.values().any(|server| server.unused_since() + KEEP_EXPIRED_MS <= now)
         };
         self.clients.iter().filter(|(_, client)| is_due(client)).map(|(address, _)| *address).collect()
     }
 
-    /// Forgets the long-expired servers of these clients, unless they are among the `connected` pairs of client and server.
+    /// Renews the servers of these clients that are among the `connected` pairs of client and server, and forgets the others if
+    /// they expired long ago.
     pub fn sweep(
         &mut self,
         clients: &BTreeSet<IpAddr>,
@@ -254,20 +297,32 @@ impl LookupTable {
         now: u64,
         send: Sender<'_>,
     ) {
-        for (address, client) in self.clients.iter_mut().filter(|(address, _)| clients.contains(address)) {
+        for (_, client) in self.clients.iter_mut().filter(|(address, _)| clients.contains(address)) {
+            self.counters.version += u64::from(client.renew(connected, now, send));
             let mut unused = Vec::new();
-            for (server, known) in &mut client.servers {
-                known.is_connected = connected.contains(&[*address, *server]);
+            for (server, known) in &client.servers {
                 unused.extend(
-                    (!known.is_connected && known.expires_at() + KEEP_EXPIRED_MS <= now).then_some(*server),
+                    (!known.is_connected && known.unused_since() + KEEP_EXPIRED_MS <= now).then_some(*server),
                 );
             }
             unused.into_iter().for_each(|server| client.remove(server, send));
         }
     }
 
+    /// Lets time pass for renewed lookups although the connections are unknown, so that they cannot stay valid forever.
+    pub fn skip_sweep(&mut self, now: u64, send: Sender<'_>) {
+        for client in self.clients.values_mut().filter(|client| client.settings.lifetime.renews) {
+            client.renew(&BTreeSet::new(), now, send);
+        }
+    }
+
+    fn clock(&self, client: IpAddr, now: u64) -> u64 {
+        self.clients.get(&client).map_or(now, |client| client.clock(now))
+    }
+
     /// Returns a pod's lookups that have returned an address, the latest first.
     pub fn of_address(&self, client: IpAddr, server: IpAddr, now: u64) -> Vec<Lookup> {
+        let now = self.clock(client, now);
         let known = self.clients.get(&client).and_then(|client| client.servers.get(&server));
         known
             .into_iter()
@@ -278,6 +333,7 @@ impl LookupTable {
 
     /// Returns a pod's lookups that have led through a name, the latest first.
     pub fn of_name(&self, client: IpAddr, name: &DomainName, now: u64) -> Vec<Lookup> {
+        let now = self.clock(client, now);
         let servers = self.clients.get(&client).into_iter().flat_map(|client| &client.servers);
         let all = servers.flat_map(|(server, known)| known.entries.iter().map(move |entry| (*server, entry)));
         let mut found: Vec<(IpAddr, &Entry)> = all.filter(|(_, entry)| entry.names.contains(name)).collect();
@@ -297,8 +353,4 @@ impl LookupTable {
 
 fn interest(address: IpAddr, settings: &ClientSettings) -> Message {
     if settings.sets.is_empty() { Message::Watch(address) } else { Message::Hold(address) }
-}
-
-fn lifetime_ms(ttl_seconds: u32, settings: &ClientSettings) -> u64 {
-    ((u64::from(ttl_seconds) + u64::from(settings.grace_seconds)) * 1000).max(MIN_LIFETIME_MS)
 }

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use etherparse::PacketBuilder;
 use hickory_proto::op::{Message as DnsMessage, MessageType, OpCode, Query};
-use hickory_proto::rr::{Name, Record, RecordType};
+use hickory_proto::rr::rdata::{CNAME, SRV};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
 use proptest::prelude::*;
 use tartan_dataplane::lookups::Message;
 use tartan_dataplane::lookups::learned::LearnedAddress;
 use tartan_model::{NameMatch, NameSet};
 
-use crate::{ClientSettings, LookupTable};
+use crate::{ClientSettings, Lifetime, LookupTable};
 
 const POD: [u8; 4] = [10, 0, 0, 2];
 const RESOLVER: [u8; 4] = [10, 96, 0, 10];
@@ -46,14 +47,14 @@ impl Node {
     fn udp(&mut self, message: &[u8]) {
         let mut packet = Vec::new();
         PacketBuilder::ipv4(RESOLVER, POD, 64).udp(53, 4000).write(&mut packet, message).unwrap();
-        self.run(|table, send| table.observe(&packet, 0, send));
+        self.run(|table, send| drop(table.observe(&packet, 0, send)));
     }
 
     fn tcp(&mut self, sequence: u32, is_syn: bool, bytes: &[u8]) {
         let (builder, mut packet) =
             (PacketBuilder::ipv4(RESOLVER, POD, 64).tcp(53, 4000, sequence, 1000).ack(1), Vec::new());
         if is_syn { builder.syn() } else { builder }.write(&mut packet, bytes).unwrap();
-        self.run(|table, send| table.observe(&packet, 0, send));
+        self.run(|table, send| drop(table.observe(&packet, 0, send)));
     }
 
     fn server(&self) -> Option<bool> {
@@ -70,7 +71,8 @@ fn clients(owner: &str) -> BTreeMap<IpAddr, ClientSettings> {
         sets: vec![Arc::new(NameSet { id: 1, alternatives: [Arc::new(names)].into() })],
         trusted_resolvers: [RESOLVER.into()].into(),
         pools: ["10.0.0.0/16".parse().unwrap()].into(),
-        grace_seconds: 600,
+        lifetime: Lifetime { grace_seconds: 600, renews: false },
+        is_provisional: false,
     };
     [(POD.into(), settings)].into()
 }
@@ -200,4 +202,98 @@ fn a_repair_adds_and_removes_elements() {
     let found = [(LearnedAddress { set: 1, client: POD.into(), server: orphan }, false)];
     node.run(|table, send| table.repair(&found, send));
     assert_eq!(node.kernel, [(SERVER.into(), false)].into());
+}
+
+impl Node {
+    fn set_lifetime(&mut self, grace_seconds: u32, renews: bool, now: u64) {
+        let mut all = clients("first");
+        all.values_mut().for_each(|settings| settings.lifetime = Lifetime { grace_seconds, renews });
+        self.run(|table, send| table.configure(all, now, send));
+    }
+
+    fn sweep(&mut self, is_connected: bool, now: u64) {
+        let connected = BTreeSet::from_iter(is_connected.then_some([POD.into(), SERVER.into()]));
+        self.run(|table, send| {
+            table.sweep(&table.clients_to_sweep(now), &connected, now, send);
+            table.expire(now, send);
+        });
+    }
+}
+
+#[test]
+fn a_used_address_stays_allowed_until_it_is_idle_for_the_grace_period() {
+    let mut node = Node::new();
+    node.set_lifetime(600, true, 0);
+    node.udp(&answer(SERVER));
+    node.run(|table, send| table.expire(HOUR, send));
+    assert_eq!(node.server(), Some(false), "the connections have not been read yet");
+    node.sweep(true, HOUR);
+    node.sweep(false, HOUR + 599_999);
+    assert_eq!(node.server(), Some(false));
+    assert!(node.table.of_address(POD.into(), SERVER.into(), HOUR)[0].is_renewed);
+    node.sweep(false, HOUR + 600_000);
+    assert_eq!(node.server(), Some(true));
+}
+
+#[test]
+fn new_settings_apply_to_an_address_that_is_being_denied() {
+    for (grace_seconds, renews) in [(86_400, false), (600, true)] {
+        let mut node = Node::new();
+        node.udp(&answer(SERVER));
+        node.sweep(true, HOUR);
+        node.table.note_denial(POD.into(), SERVER.into(), 2 * HOUR);
+        node.sweep(false, 2 * HOUR);
+        assert_eq!(node.server(), Some(true));
+        node.set_lifetime(grace_seconds, renews, 2 * HOUR);
+        assert_eq!(node.server(), Some(false));
+        node.set_lifetime(600, false, 2 * HOUR);
+        assert_eq!(node.server(), Some(true));
+    }
+}
+
+fn with_record(question: &str, data: RData) -> DnsMessage {
+    let name = Name::from_ascii(question).unwrap();
+    let mut message = DnsMessage::new(1, MessageType::Response, OpCode::Query);
+    message.queries.push(Query::query(name.clone(), data.record_type()));
+    message.answers.push(Record::from_rdata(name, 30, data));
+    message
+}
+
+#[test]
+fn additional_records_count_only_for_allowed_targets() {
+    let name = |text| Name::from_ascii(text).unwrap();
+    for (target, owner, expected) in [
+        ("db.example.com.", "db.example.com.", Some(false)),
+        ("db.example.com.", "other.example.com.", None),
+        ("db.example.org.", "db.example.org.", None),
+    ] {
+        let mut message =
+            with_record("_db._tcp.example.com.", RData::SRV(SRV::new(0, 0, 5432, name(target))));
+        message.additionals.push(Record::from_rdata(name(owner), 30, IpAddr::from(SERVER).into()));
+        let mut node = Node::new();
+        node.udp(&message.to_vec().unwrap());
+        assert_eq!(node.server(), expected, "{target} {owner}");
+    }
+}
+
+#[test]
+fn a_trusted_alias_counts_for_later_answers_until_it_expires() {
+    let alias = |name, target| {
+        with_record(name, RData::CNAME(CNAME(Name::from_ascii(target).unwrap()))).to_vec().unwrap()
+    };
+    for (resolver, delay, expected) in
+        [(RESOLVER, 30_000, Some(false)), (RESOLVER, HOUR, None), (SERVER, 0, None)]
+    {
+        let mut node = Node::new();
+        for (from, now, message) in [
+            (resolver, 0, alias("api.example.com.", "one.test.")),
+            (RESOLVER, delay, alias("one.test.", "two.test.")),
+            (RESOLVER, delay, answer_for(&["two", "test"], SERVER, 1)),
+        ] {
+            let mut packet = Vec::new();
+            PacketBuilder::ipv4(from, POD, 64).udp(53, 4000).write(&mut packet, &message).unwrap();
+            node.run(|table, send| drop(table.observe(&packet, now, send)));
+        }
+        assert_eq!(node.server(), expected, "{resolver:?} {delay}");
+    }
 }

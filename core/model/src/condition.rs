@@ -81,7 +81,7 @@ codes! {
         BgpPeerWithoutEffect, BorrowedAddressUnprotected, CalicoApiUnavailable, ChangeIncomplete,
         ContainerLabelsUnknown,
         ContainerNameShared, ContainersStayedDown, DenialLogUnavailable, DnsAnswersMissed, DnsResolverNotTrusted,
-        DockerDnsNotSet, DockerNetworkDiffers,
+        DnsLookupExpired, DockerDnsNotSet, DockerNetworkDiffers,
         DockerNetworksNotIsolated, DockerUnreachable, EgressToNodeNotJudged, FamilyWithoutPool,
         FlowLogNotSaved, FlowtableBypassesPolicy, ForwardingUnfiltered, HttpRulesWithoutEffect, IpPoolSharedWithCalico,
         IpPoolWithoutEffect, IpsecUnusable, KernelLockedDown, LeftoverRuleNeeded, LoadBalancerFailed,

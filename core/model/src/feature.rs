@@ -3,7 +3,7 @@
 use crate::Node;
 
 /// The generation (version number) of the object kinds and features that this release supports. Each node publishes it.
-pub const KNOWN_KINDS: u32 = 9;
+pub const KNOWN_KINDS: u32 = 10;
 
 /// A capability that agents of some releases lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +42,8 @@ pub enum Feature {
     WireGuard,
     /// `spec.missingPolicyTypes`.
     MissingPolicyTypes,
+    /// `spec.lookupRenewal`.
+    LookupRenewal,
 }
 
 impl Feature {
@@ -64,6 +66,7 @@ impl Feature {
             Feature::DnsNames => 7,
             Feature::NodeKeys | Feature::WireGuard => 8,
             Feature::MissingPolicyTypes => 9,
+            Feature::LookupRenewal => 10,
         }
     }
 

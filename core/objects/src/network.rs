@@ -180,6 +180,11 @@ pub struct Spec {
     /// How long a policy rule with a DNS name still allows an address after the TTL of its DNS answer has passed. Default: 600.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lookup_grace_seconds: Option<u32>,
+    /// Whether a pod's connections to an address restart `lookupGraceSeconds` for that address
+    /// (docs/guides/dns-names.md#how-long-an-address-is-allowed).
+    /// Default: a new network gets `true`; a network that was stored without this key uses `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lookup_renewal: Option<bool>,
     /// `both` or `fromRules`: the directions that a policy of `crd.projectcalico.org/v1` isolates if it has no `types`
     /// (docs/guides/moving-from-calico.md#policies-without-types). `both` applies once every network has it.
     /// Default: a new network gets `both`; a network that was stored without this key uses `fromRules`.
@@ -379,6 +384,8 @@ pub struct Network {
     pub trusted_resolvers: Vec<IpAddr>,
     /// How long a rule by name allows an address after its TTL.
     pub lookup_grace_seconds: u32,
+    /// True if a pod's connections to an address restart the grace period.
+    pub lookup_renewal: bool,
     /// Whether nodes may forward established flows through the BPF flow cache.
     pub fast_path: FastPath,
     /// True if nodes record the pods' connections in the flow log.
@@ -491,6 +498,7 @@ impl ClusterNetwork {
                 list => list.clone().unwrap_or_default(),
             },
             lookup_grace_seconds: spec.lookup_grace_seconds.unwrap_or(LOOKUP_GRACE_SECONDS),
+            lookup_renewal: spec.lookup_renewal.unwrap_or_default(),
             fast_path: spec.fast_path.unwrap_or_default(),
             flow_log: spec.flow_log.unwrap_or_default(),
             node_source_address: spec.node_source_address.unwrap_or_default(),
@@ -512,7 +520,7 @@ impl ClusterNetwork {
     }
 
     /// Records the defaults of a new network: `fastPath: auto`, `flowLog: true`, `nodeSourceAddress: uplink` for
-    /// `calico`, `missingPolicyTypes: both`, and `encryption: required` for `weave`. Keeps them when the same
+    /// `calico`, `missingPolicyTypes: both`, `lookupRenewal: true`, and `encryption: required` for `weave`. Keeps them when the same
     /// file is applied again. Call it only where the network is written: a stored network without these values has older
     /// defaults.
     pub fn record_defaults(&mut self, stored: Option<&ClusterNetwork>) {
@@ -526,6 +534,8 @@ impl ClusterNetwork {
         let recorded =
             stored.map_or(Some(MissingPolicyTypes::Both), |stored| stored.spec.missing_policy_types);
         self.spec.missing_policy_types = self.spec.missing_policy_types.or(recorded);
+        let recorded = stored.map_or(Some(true), |stored| stored.spec.lookup_renewal);
+        self.spec.lookup_renewal = self.spec.lookup_renewal.or(recorded);
         let is_weave = |spec: &Spec| spec.preset == Some(Preset::Weave);
         let keeps = |stored: &ClusterNetwork| {
             is_weave(&stored.spec) && stored.spec.encryption == Some(Encryption::Required)

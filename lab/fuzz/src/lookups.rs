@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use etherparse::PacketBuilder;
 use tartan_dataplane::lookups::Message;
-use tartan_lookups::{ClientSettings, LookupTable};
+use tartan_lookups::{ClientSettings, Lifetime, LookupTable};
 use tartan_model::{NameMatch, NameSet};
 
 const PODS: [&str; 2] = ["10.0.0.2", "fd00::2"];
@@ -61,7 +61,8 @@ fn allowed_by(packets: &[Vec<u8>], trusted: &[&str]) -> BTreeSet<IpAddr> {
         sets: vec![Arc::new(NameSet { id: 1, alternatives: [Arc::new(names)].into() })],
         trusted_resolvers: trusted.iter().copied().map(address).collect(),
         pools: [].into(),
-        grace_seconds: 600,
+        lifetime: Lifetime { grace_seconds: 600, renews: false },
+        is_provisional: false,
     };
     let mut table = LookupTable::default();
     table.configure(BTreeMap::from(PODS.map(|pod| (address(pod), settings.clone()))), 0, &mut |_| {});

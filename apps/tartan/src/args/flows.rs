@@ -180,9 +180,9 @@ fn period_until(text: &str, now: SystemTime) -> Result<Duration, &'static str> {
     if let Some(time) = of_day("").or_else(|| of_day(":00")) {
         return Ok(Duration::from_secs((since_1970(now) + DAY_SECONDS - since_1970(time)) % DAY_SECONDS));
     }
-    match humantime::parse_rfc3339_weak(text) {
-        Ok(time) => now.duration_since(time).map_err(|_| "that time is in the future; times are in UTC"),
-        Err(_) => humantime::parse_duration(text).map_err(
+    match tartan_flows::parse_time(text) {
+        Some(time) => now.duration_since(time).map_err(|_| "that time is in the future; times are in UTC"),
+        None => humantime::parse_duration(text).map_err(
             |_| "expected a number with a unit, such as 90s, 5m, 2h or 7d, or a time in UTC, such as 14:30",
         ),
     }

@@ -75,8 +75,18 @@ impl FlowQueries {
             skipped: report.coverage.skipped + skipped,
             ..report.coverage
         };
-        let FlowReport { nodes, pools, logged, published, has_staged_policies, .. } = context;
-        Ok(encode(FlowReport { nodes, pools, logged, published, has_staged_policies, coverage, ..report }))
+        let FlowReport { nodes, pools, logged, published, trusted_resolvers, has_staged_policies, .. } =
+            context;
+        Ok(encode(FlowReport {
+            nodes,
+            pools,
+            logged,
+            published,
+            trusted_resolvers,
+            has_staged_policies,
+            coverage,
+            ..report
+        }))
     }
 
     /// Returns a copy of the cluster's state, or `None` if the event loop does not answer.
@@ -157,6 +167,7 @@ fn context(view: &View<'_>, lost: Lost, since_ms: u64) -> FlowReport {
         nodes: world.peers.iter().map(|node| node.name.to_string()).collect(),
         pools: world.networks.iter().flat_map(Network::ranges).collect(),
         logged,
+        trusted_resolvers: query::trusted_resolvers(world),
         published: query::published_ports(world),
         has_staged_policies: query::has_staged_policies(world),
         coverage: Coverage {

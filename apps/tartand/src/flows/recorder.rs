@@ -167,7 +167,7 @@ impl Recorder {
                 && !store.begin(&key, now_us)
                 && (count < MIN_DESCRIBED_PER_STEP || Instant::now() < deadline)
             {
-                store.describe(key, query::describe_connection(world, &key), [self.drained_us, now_us]);
+                store.describe(key, query::describe_new_connection(world, &key), [self.drained_us, now_us]);
             }
         }
         true

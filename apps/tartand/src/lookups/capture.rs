@@ -22,9 +22,10 @@ use super::saved::SavedLookups;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after copies were read, so that a busy node handles them in batches.
 const COPY_INTERVAL: Duration = Duration::from_millis(10);
-/// Minimum intervals at which new lookups are saved, and at which conntrack is searched for connections to expired addresses.
+/// Minimum intervals at which new lookups are saved, and at which conntrack is searched for the addresses in use. It
+/// keeps a closed connection for at least 10 s.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Each of these two tasks uses at most 1/`TIME_SHARE` of a core.
 const TIME_SHARE: u32 = 100;
 
@@ -142,7 +143,7 @@ fn read_copies(learner: &Learner, socket: &OwnedFd, saved: &SavedLookups, stop: 
         start + interval.max(start.elapsed() * TIME_SHARE)
     };
     let is_saved = |version: u64| learner.lock().table.counters().version == version;
-    while wait(socket.as_fd(), stop, Instant::now() + SAVE_INTERVAL) {
+    while wait(socket.as_fd(), stop, next_sweep.min(Instant::now() + SAVE_INTERVAL)) {
         if !learner.lock().read_copies() {
             thread::sleep(COPY_INTERVAL);
         }
@@ -158,7 +159,7 @@ fn read_copies(learner: &Learner, socket: &OwnedFd, saved: &SavedLookups, stop: 
     saved.save(learner);
 }
 
-/// Forgets the expired addresses that have no connection.
+/// Renews the addresses that have a connection, and forgets those that expired long ago.
 fn sweep(learner: &Learner) {
     let now = now_ms();
     learner.lock().change(|table, now, send| table.expire(now, send));
@@ -168,6 +169,10 @@ fn sweep(learner: &Learner) {
     }
     match connected_pairs(&|client| clients.contains(&client)).map(BTreeSet::from_iter) {
         Ok(connected) => learner.lock().change(|table, _, send| table.sweep(&clients, &connected, now, send)),
-        Err(error) => warn!("expired DNS lookups are kept, because conntrack cannot be read: {error}"),
+        Err(error) => {
+            warn!("DNS lookups are neither renewed nor forgotten, because conntrack cannot be read: {error}");
+            learner.lock().change(|table, _, send| table.skip_sweep(now, send));
+        }
     }
+    learner.lock().change(|table, now, send| table.expire(now, send));
 }

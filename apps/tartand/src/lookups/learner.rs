@@ -53,20 +53,21 @@ impl Learner {
 
 impl State {
     /// Calls a function with the table, the time, and a way to the kernel.
-    pub(super) fn change(&mut self, change: impl FnOnce(&mut LookupTable, u64, Sender<'_>)) {
+    pub(super) fn change<T>(&mut self, change: impl FnOnce(&mut LookupTable, u64, Sender<'_>) -> T) -> T {
         let State { table, messenger, refused, .. } = self;
         change(table, now_ms(), &mut |message| {
             let has_arrived = messenger.send(message);
             if !has_arrived && matches!(message, Message::Allow(_)) {
                 *refused += 1;
             }
-        });
+        })
     }
 
     /// Reads some copied answers. Returns true if more may be waiting.
     pub(super) fn read_copies(&mut self) -> bool {
         let Some(mut copies) = self.copies.take() else { return false };
-        let has_more = copies.read(|packet| self.change(|table, now, send| table.observe(packet, now, send)));
+        let has_more =
+            copies.read(|packet| self.change(|table, now, send| drop(table.observe(packet, now, send))));
         self.copies = Some(copies);
         has_more
     }

@@ -11,11 +11,12 @@ pub(super) enum MissReason {
     Buffer,
     Evicted,
     Refused,
+    Reset,
 }
 
 impl MissReason {
-    pub(super) const ALL: [MissReason; 4] =
-        [MissReason::Rate, MissReason::Buffer, MissReason::Evicted, MissReason::Refused];
+    pub(super) const ALL: [MissReason; 5] =
+        [MissReason::Rate, MissReason::Buffer, MissReason::Evicted, MissReason::Refused, MissReason::Reset];
 
     /// Returns the value of the metric's label `reason`.
     pub(super) fn label(self) -> &'static str {
@@ -24,6 +25,7 @@ impl MissReason {
             MissReason::Buffer => "buffer",
             MissReason::Evicted => "evicted",
             MissReason::Refused => "refused",
+            MissReason::Reset => "reset",
         }
     }
 
@@ -37,6 +39,9 @@ impl MissReason {
                 "a pod has looked up more than {MAX_PER_CLIENT} addresses, or all pods too many, so the oldest were dropped"
             ),
             MissReason::Refused => "the kernel did not take an address".into(),
+            MissReason::Reset => {
+                "a pod's DNS connection over TCP was reset, because the agent had missed its beginning".into()
+            }
         }
     }
 }

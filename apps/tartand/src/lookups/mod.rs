@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tartan_dataplane::Row;
+use tartan_dataplane::{Denial, Row};
 use tartan_decide::{LookupHandle, Scope, Update, World, query};
 use tartan_kernel::{Kernel, Messenger};
 use tartan_lookups::LookupTable;
@@ -148,7 +148,14 @@ impl Lookups {
         }
     }
 
-    /// Returns true if an address has got another name since the last call.
+    pub(crate) fn note_denials(&self, denials: &[Denial]) {
+        let Some((learner, _)) = &self.learner else { return };
+        for denial in denials.iter().filter(|_| self.has_rules) {
+            learner.lock().table.note_denial(denial.source, denial.destination, now_ms());
+        }
+    }
+
+    /// Returns true if an address has got or lost a name since the last call.
     pub(crate) fn take_changed(&mut self) -> bool {
         let Some((learner, _)) = &self.learner else { return false };
         if self.capture.is_none() {
@@ -176,6 +183,7 @@ impl Lookups {
                 MissReason::Buffer => state.not_held + lost_copies,
                 MissReason::Evicted => counters.evicted,
                 MissReason::Refused => state.refused,
+                MissReason::Reset => counters.reset,
             };
             self.misses.record(reason, count, now_ms());
         }
@@ -190,6 +198,21 @@ impl Lookups {
             "rules by DNS name deny new addresses, because the agent cannot hold DNS answers: {failure}"
         ))
     }
+}
+
+/// Describes the latest denial of an expired address, if it is recent and the address is still expired.
+fn expired_lookup(table: &LookupTable, world: &World) -> Option<String> {
+    let (time, client, server) = table.counters().expired?;
+    let lookups = table.of_address(client, server, now_ms());
+    if now_ms() >= time + WARNING_TIME_MS || lookups.iter().any(|lookup| !lookup.is_expired) {
+        return None;
+    }
+    let pod = query::local_pod_at(world, client)?;
+    let name = lookups.first()?.names.first()?;
+    Some(format!(
+        "pod {pod} was denied {name} ({server}), because its lookup has expired; set spec.lookupRenewal to true, or raise \
+         spec.lookupGraceSeconds"
+    ))
 }
 
 impl Monitored for Lookups {
@@ -214,6 +237,7 @@ impl Monitored for Lookups {
                 );
             }
         }
+        out.add_each(Code::DnsLookupExpired, expired_lookup(&learner.lock().table, world));
         let untrusted = learner.lock().table.counters().untrusted;
         if let Some((time, client, resolver)) = untrusted
             && is_recent(time)

@@ -50,9 +50,20 @@ pub fn logged_ranges(world: &World) -> Result<Vec<Cidr>, NoFlowLog> {
 
 /// Describes a connection. Returns `None` if neither end is a pod.
 pub fn describe_connection(world: &World, key: &ConnectionKey) -> Option<Description> {
+    describe_allowed(world, key, Age::Established)
+}
+
+/// Describes a connection that has just begun, so that it is known whether its DNS lookup had expired.
+pub fn describe_new_connection(world: &World, key: &ConnectionKey) -> Option<Description> {
+    describe_allowed(world, key, Age::New)
+}
+
+fn describe_allowed(world: &World, key: &ConnectionKey, age: Age) -> Option<Description> {
     let flow = flow_of(world, key, DEFAULT_CLIENT_PORT);
     let names = || lookups::names(world, &flow, Age::Established);
-    describe(world, &flow, || decision(world, &policies::explain_policies(world, world, &flow, &names()).0))
+    describe(world, &flow, age, || {
+        decision(world, &policies::explain_policies(world, world, &flow, &names()).0)
+    })
 }
 
 /// A denied packet's connection.
@@ -83,7 +94,7 @@ pub fn describe_denial(world: &World, denial: &Denial) -> Option<DeniedPacket> {
     };
     let client_port = if denial.source_port.is_some() { seen.client_port } else { 0 };
     let ends = [SocketAddr::new(seen.client, client_port), SocketAddr::new(seen.server, seen.port)];
-    Some(DeniedPacket { ends, is_reply, description: describe(world, &flow, decide)? })
+    Some(DeniedPacket { ends, is_reply, description: describe(world, &flow, Age::New, decide)? })
 }
 
 /// Evaluates the policies for many connections, and lists the rules whose use the flow log shows.
@@ -192,7 +203,7 @@ fn decision(world: &World, explanation: &Explanation) -> Decision {
     }
 }
 
-fn describe(world: &World, flow: &Flow, decide: impl FnOnce() -> Decision) -> Option<Description> {
+fn describe(world: &World, flow: &Flow, age: Age, decide: impl FnOnce() -> Decision) -> Option<Description> {
     let [client, mut server] = [flow.client, flow.server].map(|address| owner(world, address));
     if ![&client, &server].iter().any(|end| matches!(end.party.kind, PartyKind::Pod | PartyKind::UnknownPod))
     {
@@ -200,11 +211,9 @@ fn describe(world: &World, flow: &Flow, decide: impl FnOnce() -> Decision) -> Op
     }
     if NAME_SERVERS.contains(&flow.server) {
         server.party.name = NAME_SERVER.parse().ok();
-    } else if server.party.kind == PartyKind::Outside
-        && let Some((name, aliases)) =
-            lookups::latest_names(world, flow).as_deref().and_then(<[_]>::split_first)
-    {
-        (server.party.name, server.party.aliases) = (Some(name.clone()), aliases.to_vec());
+    } else if server.party.kind == PartyKind::Outside {
+        server.party.is_lookup_expired =
+            lookups::name_server(world, flow, &mut server.party) && age == Age::New;
     }
     let remote = |end: &Owner, address| {
         let node = end.node.filter(|node| *node != world.local.id())?;

@@ -105,6 +105,7 @@ newer_settings! {
     authentication: Authentication = Feature::NodeKeys,
     wireguard_fallback: bool = Feature::WireGuard,
     missing_policy_types: MissingPolicyTypes = Feature::MissingPolicyTypes,
+    lookup_renewal: bool = Feature::LookupRenewal,
 }
 
 /// Returns the paths for agents that lack WireGuard. With encryption, every agent can use the sleeve.

@@ -142,16 +142,20 @@ impl PacketQueue {
         Ok(PacketQueue { reader: Reader::bind(QUEUE_CONFIG, "netfilter queue", number, &settings)?, number })
     }
 
-    /// Handles waiting packets without blocking, and releases each unchanged. Returns true if more may be waiting.
-    pub fn read(&mut self, mut handle: impl FnMut(&[u8])) -> bool {
+    /// Handles waiting packets without blocking, and releases each, or the replacement that `handle` returns. Returns true if
+    /// more may be waiting.
+    pub fn read(&mut self, mut handle: impl FnMut(&[u8]) -> Option<Vec<u8>>) -> bool {
         let number = self.number;
         self.reader.read(QUEUE_PACKET, |socket, message| {
-            wire::find(message, NFQA_PAYLOAD).into_iter().for_each(&mut handle);
+            let replacement = wire::find(message, NFQA_PAYLOAD).and_then(&mut handle);
             let Some(id) = wire::find(message, NFQA_PACKET_HDR).and_then(<[u8]>::first_chunk::<4>) else {
                 return;
             };
-            let verdict =
+            let mut verdict =
                 Attributes::default().bytes(NFQA_VERDICT_HDR, &[NF_ACCEPT.to_be_bytes(), *id].concat());
+            if let Some(packet) = replacement {
+                verdict = verdict.bytes(NFQA_PAYLOAD, &packet);
+            }
             let mut request = Vec::new();
             wire::message(&mut request, QUEUE_VERDICT, NLM_F_REQUEST, 0, NFPROTO_UNSPEC, number, &verdict);
             if let Err(error) = socket.send(&request, 0) {

@@ -170,6 +170,7 @@ pub(crate) fn add_workload(report: &mut FlowReport, namespace: &str, name: &str)
         labels,
         name,
         aliases,
+        ..Party::default()
     });
     report.parties.len() - 1
 }

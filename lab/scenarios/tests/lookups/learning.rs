@@ -164,7 +164,7 @@ fn every_kind_of_policy_allows_by_name() {
 
 #[test]
 fn connections_outlive_their_address_but_not_their_rule() {
-    let lab = up("--preset canal --set lookupGraceSeconds=1");
+    let lab = up("--preset canal --set lookupGraceSeconds=1 --set lookupRenewal=false");
     let client = lab.netns("default_client");
     look_up(&client, RESOLVER, "brief1.allowed.test", 1);
     let stream = assert_allowed(&client, 1);
@@ -189,7 +189,7 @@ fn connections_outlive_their_address_but_not_their_rule() {
 
 #[test]
 fn a_restart_keeps_the_configured_grace() {
-    let lab = up("--preset canal --set lookupGraceSeconds=2");
+    let lab = up("--preset canal --set lookupGraceSeconds=2 --set lookupRenewal=false");
     let client = lab.netns("default_client");
     look_up(&client, RESOLVER, "brief1.allowed.test", 1);
     lab.end_agent("n1", nix::sys::signal::Signal::SIGTERM);

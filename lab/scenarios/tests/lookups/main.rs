@@ -7,8 +7,10 @@
     reason = "a test that cannot go on stops"
 )]
 
+mod default_deny;
 mod learning;
 mod outages;
+mod real_clients;
 mod reports;
 mod testbed;
 mod trust;

@@ -146,3 +146,20 @@ fn five_kills_break_nothing() {
 fn a_hundred_kills_break_nothing() {
     kills_break_nothing(100);
 }
+
+#[test]
+fn a_dns_connection_from_before_a_restart_is_reset_and_reported() {
+    for preset in ["canal", "weave"] {
+        let lab = up(&format!("--preset {preset}"));
+        let streams = in_client(&lab, || [RESOLVER, RESOLVER_V6].map(Stub::tcp));
+        lab.end_agent("n1", Signal::SIGTERM);
+        lab.start_healthy("n1");
+        for mut stream in streams {
+            let error = stream.resolve("h1.allowed.test", Family::Ipv4).unwrap_err();
+            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "{preset}");
+        }
+        in_client(&lab, || Stub::tcp(RESOLVER).resolve("h1.allowed.test", Family::Ipv4)).unwrap();
+        assert_allowed(&lab.netns("default_client"), 1);
+        assert!(condition(&lab, "DnsAnswersMissed").unwrap().contains("was reset"));
+    }
+}

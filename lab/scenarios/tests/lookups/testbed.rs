@@ -107,3 +107,17 @@ pub(crate) fn condition(lab: &Lab, code: &str) -> Option<String> {
     let found = status["conditions"].as_array()?.iter().find(|it| it["code"] == code)?;
     found["message"].as_str().map(Into::into)
 }
+
+/// Stages the suggested default deny, as the guide does, and returns its text.
+pub(crate) fn stage_default_deny(lab: &Lab) -> String {
+    let policies = lab.verb_for_all_nodes(&["policy", "suggest", "--default-deny", "--staged"]).stdout;
+    apply(lab, &policies);
+    policies
+}
+
+/// Returns the lab's network with one changed setting.
+pub(crate) fn network_with(lab: &Lab, key: &str, value: Value) -> String {
+    let mut network = lab.ask("n1", &["get", "clusternetwork"])[0].take();
+    network["spec"][key] = value;
+    network.to_string()
+}

@@ -1,12 +1,13 @@
 //! Finds the observed traffic that a change of policies would deny.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use tartan_api::flows::Decision;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::EndingConnection;
 use tartan_flows::rows::{DecisionRow, EdgeRow};
+use tartan_flows::suggest::expired_lookup;
 use tartan_flows::{Edge, Preview};
 use tartan_model::Names;
 use tartan_objects::object::Object;
@@ -81,6 +82,10 @@ impl Breakage {
     pub(crate) fn print_notes(&self) {
         self.log.reach().print();
         self.log.warn_of_short_period();
+        let expired = self.rows.iter().filter_map(|row| expired_lookup(&row.source, &row.destination));
+        for message in BTreeSet::from_iter(expired) {
+            say(format_args!("warning: {message}"));
+        }
         if self.unchecked > 0 {
             say(format_args!(
                 "warning: {} pairs and ports were not checked, because their pods are gone or unknown",

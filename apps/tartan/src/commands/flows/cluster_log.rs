@@ -124,6 +124,10 @@ impl ClusterLog {
         all
     }
 
+    pub(crate) fn trusted_resolvers(&self) -> impl Iterator<Item = IpAddr> {
+        self.reports.iter().flat_map(|report| &report.trusted_resolvers).copied()
+    }
+
     pub(crate) fn agent(&self) -> &Agent {
         &self.agent
     }

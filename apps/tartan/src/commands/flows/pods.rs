@@ -29,6 +29,7 @@ impl CurrentPods<'_> {
         let pods = Pods::new(log.agent().all_endpoints()?, log.pools());
         let (mut cluster, mut unobserved) =
             (Cluster { pools: log.pools(), ..Cluster::default() }, BTreeSet::new());
+        cluster.trusted_resolvers.extend(log.trusted_resolvers());
         let published = log.published_ports();
         for (pod, addresses) in pods.all() {
             if !addresses

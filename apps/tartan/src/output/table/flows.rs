@@ -131,7 +131,8 @@ pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool) -> String {
 fn without_names(rows: &[EdgeRow]) -> Vec<EdgeRow> {
     let (mut joined, mut positions) = (Vec::<EdgeRow>::new(), BTreeMap::new());
     for row in rows {
-        let destination = Party { name: None, aliases: Vec::new(), ..row.destination.clone() };
+        let Party { kind, namespace, pod, workload, node, labels, .. } = row.destination.clone();
+        let destination = Party { kind, namespace, pod, workload, node, labels, ..Party::default() };
         let key = (&row.source, destination.clone(), &row.protocol, row.port, row.decision.verdict.word());
         let position = *positions.entry(key).or_insert(joined.len());
         let Some(all) = joined.get_mut(position) else {

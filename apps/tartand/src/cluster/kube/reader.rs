@@ -1,6 +1,7 @@
 //! Converts watch events into updates for the agent and tasks for the writer. Runs on the Kubernetes client's thread.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
@@ -53,6 +54,9 @@ const SERVICE_ENDPOINTS: &str = "endpoints of Services";
 const MESH_SERVICES: &str = "Services of the mesh";
 /// A pseudo-watch that stays pending forever if another node has this node's ID, which blocks the initial sync.
 const ID: &str = "the id of this node";
+/// The names of the DNS Service in kubeadm and most distributions, in Kubespray, and in RKE2.
+const DNS_SERVICES: [&str; 3] =
+    ["kube-system/kube-dns", "kube-system/coredns", "kube-system/rke2-coredns-rke2-coredns"];
 
 /// The state that all watches share.
 pub(super) struct Reader {
@@ -88,6 +92,8 @@ pub(super) struct Reader {
     remote_pods: RemotePods,
     unmigrated_pods: UnmigratedPods,
     service_ranges: BTreeMap<String, Vec<Cidr>>,
+    /// The addresses of each of the [`DNS_SERVICES`].
+    resolvers: BTreeMap<String, Vec<IpAddr>>,
     node: Option<Box<KubeNode>>,
 }
 
@@ -133,6 +139,7 @@ impl SharedReader {
                 remote_pods: RemotePods::default(),
                 unmigrated_pods: UnmigratedPods::default(),
                 service_ranges: BTreeMap::new(),
+                resolvers: BTreeMap::new(),
                 node: None,
             })
         }))
@@ -158,7 +165,7 @@ impl SharedReader {
         add(OWN_ENDPOINTS, self.follow(OWN_ENDPOINTS, own_endpoints, Reader::take_own_endpoints));
         add(BLOCKS, self.follow(BLOCKS, resources::address_blocks(), Reader::take_block));
         add(API_SERVERS, self.follow(API_SERVERS, resources::api_servers(), Reader::take_api_servers));
-        add(DNS_SERVICE, self.follow(DNS_SERVICE, resources::dns_service(), Reader::take_dns_service));
+        add(DNS_SERVICE, self.follow(DNS_SERVICE, resources::system_services(), Reader::take_dns_service));
         add(FLANNEL, self.follow(FLANNEL, resources::nodes_without_agent(), Reader::take_flannel));
         add(
             SERVICE_RANGES,
@@ -602,10 +609,14 @@ impl Reader {
         self.update([Update::CalicoBlock(name.into(), block())]);
     }
 
-    fn take_dns_service(&mut self, _: &str, object: Option<Value>) {
+    fn take_dns_service(&mut self, name: &str, object: Option<Value>) {
+        if !DNS_SERVICES.contains(&name) {
+            return;
+        }
         let spec = object
             .and_then(|object| tartan_objects::service::ServiceSpec::deserialize(object.get("spec")?).ok());
-        self.update([Update::ClusterResolvers(spec.map(|spec| spec.addresses).unwrap_or_default())]);
+        self.resolvers.insert(name.into(), spec.map(|spec| spec.addresses).unwrap_or_default());
+        self.update([Update::ClusterResolvers(self.resolvers.values().flatten().copied().collect())]);
     }
 
     fn take_service_ranges(&mut self, name: &str, object: Option<Value>) {

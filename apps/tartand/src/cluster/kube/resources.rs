@@ -68,8 +68,9 @@ pub(super) fn services() -> Resource {
     Resource::builtin(CORE, "services")
 }
 
-pub(super) fn dns_service() -> Resource {
-    services().in_namespace("kube-system").with_field("metadata.name", "kube-dns").optional()
+/// The Services among which the cluster's DNS Service is. Its name depends on the distribution.
+pub(super) fn system_services() -> Resource {
+    services().in_namespace("kube-system").optional()
 }
 
 /// EndpointSlices, or Endpoints on API servers that are too old for them.

@@ -94,6 +94,13 @@ pub(super) fn look_up(world: &World, _: &dyn RoutingState, trace: &mut Trace) ->
             LookupState::Expired,
             format!("the pod's lookup of {server} has expired, so it must look the name up again"),
         ),
+        Some(Lookup { is_renewed: true, .. }) => (
+            LookupState::Resolved,
+            format!(
+                "the pod's lookup of {server} is renewed, because the pod keeps using {} (spec.lookupRenewal)",
+                flow.server
+            ),
+        ),
         Some(_) => (LookupState::Resolved, format!("the pod looked up {} as {server}", flow.server)),
     };
     Some(Finding::Lookup(state, text))

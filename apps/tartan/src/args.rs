@@ -110,6 +110,9 @@ HTTP requests that a pod's proxy denied have their own table on the server's nod
         /// List the observed traffic and the established connections that staged policies would deny if they were enforced
         #[arg(long, conflicts_with = "follow")]
         staged: bool,
+        /// With --staged, only use connections that were open within this time, such as 30m or 7d [default: all]
+        #[arg(long, value_name = "DURATION", value_parser = flows::period, requires = "staged")]
+        since: Option<std::time::Duration>,
     },
     /// List the pods' connections, with verdicts and bytes
     Flows(FlowsArgs),

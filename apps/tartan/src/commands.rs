@@ -91,7 +91,7 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
         Verb::Endpoints { all: false } => return rows::<EndpointRow>(&shared, Request::Endpoints),
         Verb::Endpoints { all: true } => inspect::pods(&shared, None)?,
         Verb::Pods { namespace } => inspect::pods(&shared, namespace.as_ref())?,
-        Verb::Denied { staged: true, .. } => return denied::staged(&shared),
+        Verb::Denied { staged: true, since, .. } => return denied::staged(&shared, since),
         Verb::Denied { follow: false, .. } => return sections(&shared, Request::Denied, table::denied),
         Verb::Denied { follow: true, .. } => denied::follow(&shared)?,
         Verb::Flows(args) => return flows::run(&shared, &args),

@@ -469,6 +469,12 @@ pub struct Plan {
     /// Traffic that would or might be interrupted, although policies allow it.
     #[serde(default)]
     pub outages: Vec<ConditionRow>,
+    /// The objects that are new or differ from the stored ones, each as `KIND NAME`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub objects: Vec<String>,
+    /// Risks while the nodes receive the change, and effects that were not compared.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The output of `tartan node leave`: the resources that the node released.

@@ -146,8 +146,13 @@ impl NameMatch {
     /// Returns true if `server` is within the ranges, and a pattern matches one of `names`, the names in the DNS lookup that
     /// returned `server`.
     pub fn matches(&self, names: &[DomainName], server: IpAddr) -> bool {
+        self.admits(server) && self.has_name(names)
+    }
+
+    /// Returns true if `server` is within the ranges.
+    pub fn admits(&self, server: IpAddr) -> bool {
         let at = self.ranges.partition_point(|(_, last)| *last < server);
-        self.ranges.get(at).is_some_and(|(first, _)| *first <= server) && self.has_name(names)
+        self.ranges.get(at).is_some_and(|(first, _)| *first <= server)
     }
 }
 

@@ -174,7 +174,7 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_ranges: Option<Vec<Cidr>>,
     /// The DNS servers whose answers are trusted for policy rules with DNS names. List the addresses that pods query.
-    /// Default: in Kubernetes, the Service `kube-dns` and 169.254.20.10; elsewhere, Tartan's and the host's.
+    /// Default: in Kubernetes, the DNS Service and NodeLocal DNSCache; elsewhere, Tartan's and the host's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trusted_resolvers: Option<Vec<IpAddr>>,
     /// How long a policy rule with a DNS name still allows an address after the TTL of its DNS answer has passed. Default: 600.
@@ -520,9 +520,9 @@ impl ClusterNetwork {
     }
 
     /// Records the defaults of a new network: `fastPath: auto`, `flowLog: true`, `nodeSourceAddress: uplink` for
-    /// `calico`, `missingPolicyTypes: both`, `lookupRenewal: true`, and `encryption: required` for `weave`. Keeps them when the same
-    /// file is applied again. Call it only where the network is written: a stored network without these values has older
-    /// defaults.
+    /// `calico`, `missingPolicyTypes: both`, `lookupRenewal: true`, and `encryption: required` for `weave`. Keeps
+    /// them when the same file is applied again. Call it only where the network is written: a stored network without these
+    /// values has older defaults.
     pub fn record_defaults(&mut self, stored: Option<&ClusterNetwork>) {
         let recorded = stored.map_or(Some(FastPath::Auto), |stored| stored.spec.fast_path);
         self.spec.fast_path = self.spec.fast_path.or(recorded);

@@ -16,6 +16,7 @@ mod lint;
 mod offline;
 mod pairs;
 mod rows;
+mod samples;
 mod sides;
 mod spans;
 mod unmatched;
@@ -96,8 +97,20 @@ pub struct DecidingRule {
 pub struct Differences {
     /// Connections whose verdict would change.
     pub changes: Vec<Change>,
+    /// A client and a server whose connections stay denied, but at the other end. The two nodes do not switch together.
+    pub moved_denial: Option<[String; 2]>,
     /// Number of groups that were not compared because they exceed [`MAX_GROUPS`].
     pub left_out: u64,
+}
+
+impl Differences {
+    pub fn warnings(&self) -> Vec<String> {
+        let Some([client, server]) = &self.moved_denial else { return Vec::new() };
+        vec![format!(
+            "a denial moves between egress and ingress, as from {client} to {server}; packets may pass until both nodes have the \
+             change, so apply the new denial first"
+        )]
+    }
 }
 
 /// A verdict change that affects connections from every client in `from` to every server in `to`.

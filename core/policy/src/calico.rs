@@ -271,7 +271,9 @@ fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<PeerMatch> {
         ..PeerMatch::default()
     };
     if !end.names().is_empty() {
-        return Some(crate::names::peer(end.names(), &remote.ranges()));
+        // The analysis takes its sample addresses from `not_nets`.
+        let by_name = crate::names::peer(end.names(), &remote.ranges());
+        return Some(PeerMatch { not_nets: remote.not_nets, ..by_name });
     }
     (remote != PeerMatch::default()).then_some(remote)
 }

@@ -72,6 +72,9 @@ pub(crate) struct FlowsArgs {
     /// Print sums by workload pair and port, which reach further back than single connections
     #[arg(long, conflicts_with_all = ["follow", "pod"])]
     pub(crate) summary: bool,
+    /// Show the DNS names of outside servers in piped tables too
+    #[arg(long, conflicts_with = "follow")]
+    pub(crate) names: bool,
 }
 
 /// The arguments of `ui`.
@@ -145,12 +148,22 @@ pub(crate) struct SuggestArgs {
 #[command(after_help = "\
 Examples:
   tartan policy promote
-  tartan policy promote --since 7d
+  tartan policy promote -n shop --since 7d
+  tartan policy promote --deny shop/recommender,platform/postgres
 
-The command enforces all staged policies, and then deletes them. It changes nothing if they would deny observed traffic (exit code 1), or if the flow log of a node cannot be read (exit code 3).")]
+The command enforces the staged policies and deletes them, as one change. It changes nothing if they would deny observed traffic (exit code 1), or if the flow log of a node cannot be read (exit code 3).")]
 pub(crate) struct PromoteArgs {
+    /// Only promote these policies, each as NAME or NAMESPACE/NAME [default: all]
+    #[arg(value_name = "NAME")]
+    pub(crate) names: Vec<String>,
+    /// Only promote the policies of this namespace
+    #[arg(short, long, value_name = "NAMESPACE")]
+    pub(crate) namespace: Option<Name>,
+    /// Deny this observed traffic on purpose, written as `denied --staged` lists it; can be repeated
+    #[arg(long, value_name = "SOURCE,DESTINATION[,PORT]")]
+    pub(crate) deny: Vec<String>,
     /// Do not check the policies against observed traffic
-    #[arg(long, conflicts_with_all = ["since", "flows"])]
+    #[arg(long, conflicts_with_all = ["since", "flows", "deny"])]
     pub(crate) force: bool,
     #[command(flatten)]
     pub(crate) observed: ObservedArgs,
@@ -168,7 +181,7 @@ pub(crate) struct UnusedArgs {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the user names a time on the wall clock")]
-fn period(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn period(text: &str) -> Result<Duration, &'static str> {
     period_until(text, SystemTime::now())
 }
 

@@ -19,11 +19,12 @@ use crate::output::{Output, json, print_text, say, try_print, try_print_text};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lists the observed traffic that staged policies would deny, and then the established connections that they would cut.
-pub(crate) fn staged(shared: &Shared) -> Result<ExitCode> {
+pub(crate) fn staged(shared: &Shared, since: Option<Duration>) -> Result<ExitCode> {
     let unchecked =
         |error: &anyhow::Error| say(format_args!("warning: observed traffic was not checked: {error:#}"));
-    let breakage =
-        Breakage::find(shared, &ObservedArgs::default(), Vec::new(), true).inspect_err(unchecked).ok();
+    let breakage = Breakage::find(shared, &ObservedArgs { since, flows: Vec::new() }, Vec::new(), true)
+        .inspect_err(unchecked)
+        .ok();
     if breakage.as_ref().is_some_and(|it| !it.has_staged_policies()) {
         say(format_args!("note: there are no staged policies"));
     }

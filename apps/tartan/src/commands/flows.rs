@@ -56,14 +56,14 @@ pub(crate) fn run(shared: &Shared, args: &FlowsArgs) -> Result<ExitCode> {
         let mut rows: Vec<EdgeRow> =
             edges.iter().zip(staged).map(|(edge, it)| EdgeRow::new(edge, it)).collect();
         rows.retain(|row| is_wanted(&row.decision));
-        show(shared.output, &rows, || table::edges(&rows, has_new_columns))?
+        show(shared.output, &rows, || table::edges(&rows, has_new_columns, args.names))?
     } else {
         let flows = log.flows();
         let staged = StagedVerdicts::new(&log, &[], &flows)?.of_flows;
         let mut rows = flow_rows(&log, &flows, &staged, &mut ServiceNames::default());
         rows.retain(|row| is_wanted(&row.decision));
         rows.drain(..last.map_or(0, |last| rows.len().saturating_sub(last)));
-        show(shared.output, &rows, || table::flows(&rows, has_new_columns))?
+        show(shared.output, &rows, || table::flows(&rows, has_new_columns, args.names))?
     };
     if is_empty {
         explain_empty(&log, args, &query);

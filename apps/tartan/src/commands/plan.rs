@@ -34,6 +34,7 @@ pub(crate) fn run(shared: &Shared, args: &PlanArgs) -> Result<ExitCode> {
         return of_objects(shared, &agent(shared)?, files::read(&args.files, &ReadOptions::default())?, args);
     };
     let plan = policy::compare(from, to)?;
+    print_warnings(&plan);
     shared.show(&plan, || table::comparison(&plan))?;
     Ok(exit_code(!args.check || is_harmless(&plan)))
 }
@@ -45,6 +46,7 @@ pub(crate) fn of_objects(
     args: &PlanArgs,
 ) -> Result<ExitCode> {
     let plan = policy::plan_of(agent, objects.clone())?;
+    print_warnings(&plan);
     let lists_steps = args.verbose || objects.is_empty();
     let breakage = find_breakage(shared, objects, args)?;
     // Shorten the output only on a terminal or with `--check-observed`, so that existing scripts still get all rows.
@@ -98,6 +100,10 @@ fn find_breakage(shared: &Shared, objects: Vec<Object>, args: &PlanArgs) -> Resu
             Ok(None)
         }
     }
+}
+
+fn print_warnings(plan: &Plan) {
+    plan.warnings.iter().for_each(|warning| say(format_args!("warning: {warning}")));
 }
 
 fn is_harmless(plan: &Plan) -> bool {

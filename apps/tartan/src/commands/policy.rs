@@ -47,7 +47,7 @@ pub(crate) fn compare(from: &Path, to: &Path) -> Result<Plan> {
     let unmatched = after.survey(|survey| unmatched(survey, &|_| true));
     unmatched.iter().filter(|it| is_new(it)).for_each(|finding| warn(&finding.row(&called)));
     let verdicts = found.changes.iter().map(|change| change.row(&called, &words)).collect();
-    Ok(Plan { verdicts, left_out: found.left_out, ..Plan::default() })
+    Ok(Plan { verdicts, left_out: found.left_out, warnings: found.warnings(), ..Plan::default() })
 }
 
 /// Asks the agent what applying these objects would change.

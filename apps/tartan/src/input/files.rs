@@ -1,5 +1,6 @@
 //! Reads the manifest files that the user supplies. All files are read and checked before anything is sent to the agent.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -110,7 +111,29 @@ fn read_all(paths: &[PathBuf], how: &ReadOptions) -> Result<Manifest, Vec<String
             say(format_args!("{line}"));
         }
     }
+    warn_of_duplicates(&all.objects);
     if wrong.is_empty() { Ok(all) } else { Err(wrong) }
+}
+
+/// Warns if a policy replaces a different one of the same name.
+fn warn_of_duplicates(objects: &[Object]) {
+    let place = |object: &Object| object.source().map(ToString::to_string).unwrap_or_default();
+    let mut seen = BTreeMap::new();
+    for object in
+        objects.iter().filter(|object| matches!(object, Object::NetworkPolicy(_) | Object::Policy(_)))
+    {
+        if let Some(earlier) = seen.insert(object.key(), object)
+            && !earlier.eq_ignoring_source(object)
+        {
+            say(format_args!(
+                "warning: {}: {} {} replaces a different one at {}; rename one of them",
+                place(object),
+                object.kind(),
+                object.name(),
+                place(earlier)
+            ));
+        }
+    }
 }
 
 fn parse(path: &Path, how: &ReadOptions) -> Result<(String, Manifest), String> {

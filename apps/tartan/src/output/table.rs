@@ -333,7 +333,11 @@ pub(crate) fn plan(plan: &Plan, lists_steps: bool) -> String {
         text += "\n";
     }
     text + &match plan.steps.len() {
-        0 if has_effects => "nothing to change in this node's kernel\n".into(),
+        0 if has_effects => "no change in this node's kernel\n".into(),
+        0 if !plan.objects.is_empty() => {
+            let objects = tartan_model::Names::first(5, plan.objects.iter());
+            format!("{objects} would change; no effect on verdicts or on this node's kernel was found\n")
+        }
         0 => "nothing to change\n".into(),
         _ if lists_steps => flowed(&plan.steps.iter().map(|step| clean(step) + "\n").collect::<String>()),
         1 => "1 change in this node's kernel; --verbose lists it\n".into(),

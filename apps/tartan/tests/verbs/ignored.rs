@@ -303,3 +303,32 @@ fn lint_names_the_empty_lists_that_match_everything() {
         assert_eq!(said.matches("matches everything").count(), 1, "{said}");
     }
 }
+
+#[test]
+fn a_second_policy_of_one_name_and_a_denial_by_name_are_explained() {
+    let object = |kind, spec| {
+        format!("{{apiVersion: {kind}, metadata: {{name: a, labels: {{set: a}}}}, spec: {{{spec}}}}}\n---\n")
+    };
+    let objects = [
+        object(CALICO, "types: [Egress]"),
+        object(CALICO, "egress: [{action: Deny, destination: {selector: has(set)}}]"),
+        object("projectcalico.org/v3, kind: NetworkSet", "allowedEgressDomains: [bad.example]"),
+    ];
+    let ran = with_folder(&objects.concat()).tartan(VERBS[2]);
+    assert!(ran.stderr.contains("default/a replaces a different one at in/a.yaml:1"), "{ran:?}");
+    assert!(ran.stdout.contains("it selects only DNS names"), "{ran:?}");
+}
+
+#[test]
+fn plan_warns_only_if_a_denial_moves_to_the_other_end() {
+    let agent = Agent::new();
+    for types in ["Ingress", "Egress", "Ingress,Egress"] {
+        let policy = format!("{{apiVersion: {CALICO}, metadata: {{name: a}}, spec: {{types: [{types}]}}}}");
+        agent.write(types, &format!("{POD}---\n{}---\n{policy}", POD.replace("p}", "q}")));
+    }
+    let said = |to| agent.tartan(&["plan", "--from", "Ingress", "--to", to]).stderr;
+    assert!(
+        said("Egress").contains("a denial moves between egress and ingress, as from default/p to default/q")
+    );
+    assert_eq!(said("Ingress,Egress"), "");
+}

@@ -57,7 +57,7 @@ fn a_plan_reports_the_effect_on_connections() {
 
         3 more groups of pods and addresses were not compared
 
-        nothing to change in this node's kernel
+        no change in this node's kernel
         ");
     assert_eq!(ran.code, 0);
     assert_eq!(agent.tartan(&["plan", "-f", "policy.yaml", "--check"]).code, 1);

@@ -4,7 +4,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_api::flows::{ConnectionKey, Evaluation, EvaluationQuery};
 use tartan_api::rpc::Failure;
@@ -28,6 +28,7 @@ impl SocketApi {
         if objects.is_empty() {
             return self.answer(Needs::PLAN, move |view| view.plan(&objects));
         }
+        let differing = self.differing(objects.clone());
         let (needs, members) = (Needs::PLAN.and(Needs::CONNECTIONS), self.members(None));
         let (plan, assumed, (before, connections)) = self.answer(needs, move |view| {
             let assumed = view.predict(&objects, members.as_ref())?;
@@ -37,8 +38,21 @@ impl SocketApi {
         let (outages, changes) = (outages::predict(&assumed), assumed.changes.clone());
         drop((before, assumed));
         trim_heap();
-        let Forecast { verdicts, connections, skipped_groups: left_out } = forecast;
-        Ok(Plan { verdicts, connections, left_out, changes, outages, ..plan })
+        let Forecast { verdicts, connections, skipped_groups: left_out, warnings } = forecast;
+        Ok(Plan { verdicts, connections, left_out, changes, outages, objects: differing, warnings, ..plan })
+    }
+
+    /// Names the objects that `apply` would create or change. An object counts as changed if the store cannot be read.
+    fn differing(&self, mut objects: Vec<Object>) -> Vec<String> {
+        // A Service that cannot be completed differs from the stored one.
+        self.complete_services(&mut objects).ok();
+        let mut stored = BTreeMap::new();
+        for kind in BTreeSet::from_iter(objects.iter().map(Object::kind)) {
+            let Ok(all) = self.cluster.get(kind, None) else { break };
+            stored.extend(all.into_iter().map(|object| (object.key(), object)));
+        }
+        objects.retain(|object| stored.get(&object.key()).is_none_or(|old| !old.eq_ignoring_source(object)));
+        objects.iter().map(|object| format!("{} {}", object.kind(), object.name())).collect()
     }
 
     /// Returns the traffic that these objects would cut although policies allow it.

@@ -31,6 +31,7 @@ pub struct Forecast {
     /// The number of groups of equivalent pods and addresses that were not compared, because the analysis limit was
     /// exceeded.
     pub skipped_groups: u64,
+    pub warnings: Vec<String>,
 }
 
 impl Forecast {
@@ -55,6 +56,7 @@ impl Forecast {
                 .collect(),
             connections: ending_connections(before, after, connections),
             skipped_groups: differences.left_out,
+            warnings: differences.warnings(),
         }
     }
 }

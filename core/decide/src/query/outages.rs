@@ -11,6 +11,7 @@ use tartan_model::{
 use tartan_objects::network::Network;
 use tartan_paths::{Reason, SelectedPath};
 
+use crate::lookups::resolvers_of;
 use crate::{Choice, Condition, Scope, World, paths};
 
 /// What the agent knows about a node, apart from the World.
@@ -87,9 +88,23 @@ impl NetworkChange<'_> {
         let mut outages: Vec<ConditionRow> = self.missing_passwords().into_iter().collect();
         for (old, new) in self.pairs() {
             outages.extend(self.disturbed_pods(old, new));
+            outages.extend(self.lost_resolvers(old, new));
         }
         outages.extend(self.unpredictable_nodes());
         outages
+    }
+
+    /// Returns an outage if there are rules by DNS name, and a resolver is no longer trusted.
+    fn lost_resolvers(&self, old: &Network, new: &Network) -> Option<ConditionRow> {
+        let kept = resolvers_of(self.after, Some(new));
+        let lost =
+            Names::of(resolvers_of(self.before, Some(old)).into_iter().filter(|it| !kept.contains(it)));
+        let has_rules =
+            new.policy && self.after.policy.rulebook().objects().any(|object| object.has_dns_names());
+        let message = format!(
+            "would make rules by DNS name deny the pods that use the resolvers {lost}; keep those that are in use in spec.trustedResolvers"
+        );
+        (has_rules && lost.count() > 0).then(|| outage("DnsResolverNotTrusted", message, lost.count()))
     }
 
     /// Returns the outages that are certain, and that last until a user acts. All nodes find them alike.
@@ -351,7 +366,7 @@ fn outage(code: &str, message: String, count: usize) -> ConditionRow {
 }
 
 /// Returns the settings of a network that users notice, each with its value as text.
-fn settings(world: &World, network: &Network) -> [(&'static str, String); 17] {
+fn settings(world: &World, network: &Network) -> [(&'static str, String); 20] {
     let word = |value: &dyn std::fmt::Debug| format!("{value:?}").to_lowercase();
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     [
@@ -376,5 +391,11 @@ fn settings(world: &World, network: &Network) -> [(&'static str, String); 17] {
         ("serviceMesh", network.service_mesh.to_string()),
         ("fastPath", word(&network.fast_path)),
         ("flowLog", network.flow_log.to_string()),
+        (
+            "trustedResolvers",
+            list(resolvers_of(world, Some(network)).iter().map(ToString::to_string).collect()),
+        ),
+        ("lookupGraceSeconds", network.lookup_grace_seconds.to_string()),
+        ("lookupRenewal", network.lookup_renewal.to_string()),
     ]
 }

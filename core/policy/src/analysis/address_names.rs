@@ -39,6 +39,7 @@ pub fn name_sample_addresses<K: Key>(surveys: &[&Survey<'_, K>]) -> AddressNames
     };
     let parties = surveys.iter().flat_map(|survey| survey.parties);
     let addresses = parties.filter_map(|party| party.name.parse::<IpAddr>().ok());
+    let addresses = addresses.chain(super::samples::more_addresses(surveys));
     let samples =
         addresses.filter(|address| engines().all(|engine| engine.endpoints_at(*address).next().is_none()));
     samples.map(|address| (address.to_string(), display_name(address))).collect()

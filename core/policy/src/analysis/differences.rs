@@ -1,6 +1,7 @@
 //! Compares two sets of policies and reports the connections whose verdict would change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use hashbrown::HashMap;
 use tartan_model::{Family, Verdict};
@@ -9,10 +10,13 @@ use super::evaluator::protocols;
 use super::groups::{Groups, Kind, SubgroupPair};
 use super::interner::Interner;
 use super::pairs::{Pairs, Row, merge_families};
+use super::rows::AT;
+use super::samples::{self, NameSample};
 use super::sides::{Outcome, ResultPool, SideResults, Sides};
 use super::spans::{add_range, overlay};
-use super::{Change, DecidingRule, Differences, EvaluatedEnds, OpenPorts, Survey};
+use super::{Change, DecidingRule, Differences, EvaluatedEnds, OpenPorts, Party, Survey};
 use crate::engine::Key;
+use crate::ranges::{merge_ranges, without};
 
 /// Port ranges of one protocol where the verdict or the allowed HTTP requests change. `C` represents the allowed
 /// requests, and `D` the rule that decides after the change.
@@ -42,13 +46,13 @@ pub fn differences_with_open_ports<K: Key>(
     open: [OpenPorts<'_>; 2],
     same_ends: bool,
 ) -> Differences {
-    let surveys = [before, after];
-    let mut left_out = 0;
-    let of_families = Family::ALL.map(|family| {
-        let (rows, more) = rows_for_family(&surveys, open, same_ends, family);
-        left_out = more.max(left_out);
-        rows
-    });
+    let sample = |address: IpAddr| Party { name: address.to_string(), addresses: vec![address], node: None };
+    let mut parties = after.parties.to_vec();
+    parties.extend(samples::more_addresses(&[before, after]).into_iter().map(sample));
+    let surveys = [before, &Survey { parties: &parties, ..*after }];
+    let mut found = Differences::default();
+    let of_families =
+        Family::ALL.map(|family| rows_for_family(&surveys, open, same_ends, family, &mut found));
     let change = |Row { to, from, result }| {
         let Changed { protocol, ports, before, after, by } = result;
         let ((before, calls_before), (after, calls_after)) = (before, after);
@@ -64,25 +68,30 @@ pub fn differences_with_open_ports<K: Key>(
             decided_by: by,
         }
     };
-    Differences { changes: merge_families(of_families).into_iter().map(change).collect(), left_out }
+    Differences { changes: merge_families(of_families).into_iter().map(change).collect(), ..found }
 }
 
 type ChangedRow = Row<Changed<Vec<String>, DecidingRule>>;
 
+/// Returns the changes in one address family, and adds its other results to `found`.
 fn rows_for_family<K: Key>(
     surveys: &[&Survey<'_, K>; 2],
     open: [OpenPorts<'_>; 2],
     same_ends: bool,
     family: Family,
-) -> (Vec<ChangedRow>, u64) {
+    found: &mut Differences,
+) -> Vec<ChangedRow> {
     let groups = Groups::of(surveys, family);
+    found.left_out = found.left_out.max(groups.left_out);
+    let names = samples::names(surveys, &groups);
     let protocols = protocols(surveys, family);
     let mut pool = ResultPool::default();
     let ([before, after], [was_open, will_be_open]) = (*surveys, open);
+    let outside = after.rulebook.sample_addresses().into_iter().find(|it| Family::of(*it) == family);
     let was_open = |node: &str, direction| was_open(node, direction, family);
     let will_be_open = |node: &str, direction| will_be_open(node, direction, family);
-    let before = Sides::of((before, 0), &groups, &protocols, &was_open, &mut pool);
-    let after = Sides::of((after, 1), &groups, &protocols, &will_be_open, &mut pool);
+    let before = Sides::of((before, 0), &groups, &protocols, &was_open, &names, &mut pool);
+    let after = Sides::of((after, 1), &groups, &protocols, &will_be_open, &names, &mut pool);
     let mut comparison = Comparison { pool, cache: HashMap::new(), changed: Interner::default() };
     let mut pairs = Pairs::default();
     let masquerading_nodes = masquerading_nodes(&groups, [&before, &after]);
@@ -109,14 +118,40 @@ fn rows_for_family<K: Key>(
             pairs.add(result, from, to);
         }
     }
+    let by_name = comparison.by_name(&groups, &names, [&before, &after], outside);
     let Comparison { pool, changed, .. } = comparison;
-    let rows = pairs.merged_rows(&groups, |number| {
+    found.moved_denial =
+        found.moved_denial.take().or_else(|| moved_denial(&groups, [&before, &after], &pool));
+    let result_of = |number| {
         let Changed { protocol, ports, before, after, by } = changed.get(number)?.clone();
         let by = by.and_then(|by| pool.deciding_rules.get(by)).cloned();
         let resolve = |(verdict, calls)| (verdict, pool.calls.get(calls).cloned().unwrap_or_default());
         Some(Changed { protocol, ports, before: resolve(before), after: resolve(after), by })
-    });
-    (rows, groups.left_out)
+    };
+    let mut rows = pairs.merged_rows(&groups, result_of);
+    for ((number, to), from) in by_name {
+        rows.extend(result_of(number).map(|result| Row { to, from: Vec::from_iter(from), result }));
+    }
+    rows
+}
+
+/// Returns a client and a server with a port that both versions deny, but that a mix of the versions at the two ends allows.
+fn moved_denial(groups: &Groups<'_>, both: [&Sides; 2], pool: &ResultPool) -> Option<[String; 2]> {
+    let mut seen = BTreeSet::new();
+    let count_allowing = |one, other| {
+        let allows = |outcome: Outcome| u8::from(outcome.verdict == Verdict::Allow);
+        overlay(&pool.verdicts(one), &pool.verdicts(other), |one, other| allows(one) + allows(other))
+    };
+    let (client, server) = groups.pairs().find(|(client, server)| {
+        let [old, new] = both.map(|sides| sides.between(*client, *server, EvaluatedEnds::Both(*client)));
+        if old[0] == new[0] || old[1] == new[1] || !seen.insert([old, new]) {
+            return false;
+        }
+        let mixed = count_allowing([old[0], new[1]], [new[0], old[1]]);
+        let leaks = overlay(&count_allowing(old, new), &mixed, |pure, mixed| pure == 0 && mixed > 0);
+        leaks.iter().any(|span| span.value)
+    })?;
+    Some([groups.names_of(client).into_iter().next()?, groups.names_of(server).pop()?])
 }
 
 /// For each server node, returns one client node from each class of nodes that the server's ingress rules distinguish,
@@ -158,6 +193,51 @@ struct Comparison {
 }
 
 impl Comparison {
+    /// Returns the clients for each change and list of names. `outside` is an address that no rule mentions. Omits the changes
+    /// that apply to an address regardless of its name.
+    fn by_name(
+        &mut self,
+        groups: &Groups<'_>,
+        names: &[NameSample],
+        both: [&Sides; 2],
+        outside: Option<IpAddr>,
+    ) -> BTreeMap<(usize, Vec<String>), BTreeSet<String>> {
+        let is_outside = |name: &String| name.parse().ok() == outside;
+        let is_address = |group: &usize| groups.get(*group).is_some_and(|group| group.kind == Kind::Address);
+        let mut rows: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
+        for (sample, NameSample { client, patterns, .. }) in names.iter().enumerate() {
+            let mut servers: BTreeMap<usize, Vec<String>> = BTreeMap::new();
+            for server in (0..groups.count()).filter(is_address) {
+                let [before, after] = both.map(|sides| sides.between(*client, server, EvaluatedEnds::Client));
+                let by_address = self.changed(before, after);
+                let [before, after] = both.map(|sides| sides.by_name(sample, server));
+                for change in self.changed(before, after) {
+                    if !self.is_covered(change, &by_address) {
+                        servers.entry(change).or_default().extend(groups.names_of(server));
+                    }
+                }
+            }
+            for (change, addresses) in servers {
+                let mut to = patterns.clone();
+                if !addresses.iter().any(is_outside) {
+                    let at = |pattern| addresses.iter().map(move |address| format!("{pattern}{AT}{address}"));
+                    to = patterns.iter().flat_map(at).collect();
+                }
+                rows.entry((change, to)).or_default().extend(groups.names_of(*client));
+            }
+        }
+        rows
+    }
+
+    /// Returns true if other changes give all ports of a change the same new verdict.
+    fn is_covered(&self, change: usize, others: &[usize]) -> bool {
+        let Some(change) = self.changed.get(change) else { return true };
+        let others = others.iter().filter_map(|other| self.changed.get(*other));
+        let alike = others.filter(|other| other.protocol == change.protocol && other.after == change.after);
+        without(&change.ports, &merge_ranges(alike.flat_map(|other| other.ports.clone()).collect()))
+            .is_empty()
+    }
+
     /// Returns the interned numbers of the changes between two pairs of egress and ingress results.
     fn changed(&mut self, before: SideResults, after: SideResults) -> Vec<usize> {
         if before == after {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use hashbrown::HashMap;
-use tartan_model::{Direction, Family, Stage};
+use tartan_model::{Direction, DomainName, Family, Stage};
 
 use super::Survey;
 use super::groups::{Groups, Kind};
@@ -29,12 +29,16 @@ pub(super) struct GroupEvaluator<'a, K> {
     occupants: Vec<[Vec<Occupant<'a>>; 2]>,
     /// Caches how each group matches a rule's peer condition, at both of the group's addresses.
     peer_matches: HashMap<PeerMatch, Vec<[GroupMatch; 2]>>,
+    /// The names by which clients have looked up the servers.
+    pub(super) dns_names: &'a [DomainName],
 }
 
 /// How a group matches one peer condition of a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct GroupMatch {
     is_match: bool,
+    /// True if the condition has DNS names, and admits the group's address for them.
+    may_match_by_name: bool,
     /// True if an endpoint at the address has named ports and also matches the condition's selector.
     has_named_ports: bool,
 }
@@ -93,7 +97,15 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
             address.map(|address| engine.occupants(address)).unwrap_or_default()
         };
         let occupants = (0..groups.count()).map(|group| [at(group, false), at(group, true)]).collect();
-        GroupEvaluator { engine, groups, survey, protocols, occupants, peer_matches: HashMap::new() }
+        GroupEvaluator {
+            engine,
+            groups,
+            survey,
+            protocols,
+            occupants,
+            peer_matches: HashMap::new(),
+            dns_names: &[],
+        }
     }
 
     /// Divides all groups into the classes that the rules of `own_group` distinguish. Returns None if no policy applies
@@ -106,6 +118,10 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
             if !self.peer_matches.contains_key(*remote) {
                 let matches = |occupants: &Vec<Occupant<'_>>| GroupMatch {
                     is_match: occupants.iter().any(|one| one.matches(remote)),
+                    may_match_by_name: remote
+                        .names
+                        .iter()
+                        .any(|names| occupants.iter().any(|one| names.admits(one.address))),
                     has_named_ports: occupants.iter().any(|one| one.named_ports(remote).next().is_some()),
                 };
                 let peer_matches = self.occupants.iter().map(|both| both.each_ref().map(matches)).collect();
@@ -151,7 +167,11 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
                 let matches = |remote: &PeerMatch| {
                     let both = self.peer_matches.get(remote).and_then(|groups| groups.get(other));
                     both.is_none_or(|both| {
-                        both.iter().any(|found| found.is_match || found.has_named_ports && !names.is_empty())
+                        both.iter().any(|found| {
+                            found.is_match
+                                || found.may_match_by_name
+                                || found.has_named_ports && !names.is_empty()
+                        })
                     })
                 };
                 let may_match = |rule: &&Rule| {
@@ -181,7 +201,7 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
         let has_ports = WITH_PORTS.contains(&protocol) || ICMP.contains(&protocol);
         let port = if has_ports { port } else { 0 };
         let flow = Flow { client, server, protocol, port, client_port };
-        Some(self.engine.explain_side(&flow, direction))
+        Some(self.engine.explain_named(&flow, direction, self.dns_names))
     }
 
     /// Returns true if the group consists of pods. The answer is the same for all groups in a class.

@@ -65,7 +65,7 @@ fn rows_for_family<K: Key>(survey: &Survey<'_, K>, family: Family) -> Vec<Row<Al
     let groups = Groups::of(&surveys, family);
     let protocols = protocols(&surveys, family);
     let mut pool = ResultPool::default();
-    let sides = Sides::of((survey, 0), &groups, &protocols, &|_, _| Vec::new(), &mut pool);
+    let sides = Sides::of((survey, 0), &groups, &protocols, &|_, _| Vec::new(), &[], &mut pool);
     let mut cache: HashMap<SideResults, Vec<usize>> = HashMap::new();
     let mut allowed: Interner<Allowed> = Interner::default();
     let mut pairs = Pairs::default();

@@ -236,6 +236,11 @@ impl<'a> Groups<'a> {
         seen.next() == Some(true)
     }
 
+    /// Returns the names of a group's members.
+    pub(super) fn names_of(&self, group: usize) -> Vec<String> {
+        self.names([&Subgroup { group, members: None }])
+    }
+
     /// Returns the indexes of all node groups.
     pub(super) fn nodes(&self) -> impl Iterator<Item = usize> {
         let all = self.all.iter().enumerate();
@@ -272,7 +277,7 @@ impl Group<'_> {
 }
 
 impl Kind {
-    fn of(party: &Party) -> Kind {
+    pub(super) fn of(party: &Party) -> Kind {
         if party.node.is_some() {
             Kind::Node
         } else if party.name.parse::<IpAddr>().is_ok() {

@@ -12,7 +12,7 @@ use super::{Finding, MAX_GROUPS, Survey};
 use crate::authorization::is_implied;
 use crate::engine::{Engine, Key};
 use crate::explain::{DEFAULT_CLIENT_PORT, Flow};
-use crate::form::{Action, Endpoint, PeerMatch, Policy, PolicyId, Rule, TCP, Traffic};
+use crate::form::{Action, Endpoint, PeerMatch, Policy, PolicyId, Ports, Rule, TCP, Traffic};
 use crate::ports::ICMP;
 use crate::rulebook::count_request_rules;
 use crate::selector_words::matches_nothing;
@@ -20,6 +20,7 @@ use crate::{Selector, waypoint};
 
 /// Maximum number of pods listed in a message.
 const MAX_LISTED_PODS: usize = 20;
+const DNS_PORT: u16 = 53;
 /// Finding code for a selector that matches nothing.
 const MATCHES_NOTHING: &str = "SelectorMatchesNothing";
 
@@ -61,6 +62,7 @@ pub fn lint<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
     findings.extend(effects.blocked_tunnels);
     findings
         .extend(effects.replies_denied.difference(&effects.allowing).cloned().map(replies_denied_finding));
+    super::unmatched::explain_sets_of_names(of, &mut findings);
     findings.sort_unstable();
     findings
 }
@@ -199,7 +201,8 @@ impl Effects {
             for expanded in rules.chunk_by(|one, next| one.number == next.number) {
                 let written = expanded.first().filter(|rule| !is_implied(policy, rule));
                 let Some(number) = written.map(|rule| rule.number) else { continue };
-                let decides = self.deciding.contains(&(policy.id.clone(), direction, number));
+                let decides = self.deciding.contains(&(policy.id.clone(), direction, number))
+                    || self.repeats_default_dns(&policy.id, direction, expanded);
                 if let Some((code, message, selector)) = self.check_rule(rules, expanded, decides) {
                     let message = format!("{direction} rule {number} {message}");
                     findings.push(Finding { policy: id(), rule: Some(number), code, message, selector });
@@ -207,6 +210,24 @@ impl Effects {
             }
         }
         findings
+    }
+
+    /// Returns true if a rule allows only DNS, and the namespace's default deny has an exception that comes first. The workload
+    /// needs its own rule before the default deny exists, and after it is deleted.
+    fn repeats_default_dns(&self, policy: &PolicyId, direction: Direction, expanded: &[Rule]) -> bool {
+        let is_dns =
+            |traffic: &Traffic| traffic.server.any_of == Some(vec![Ports::Range(DNS_PORT, DNS_PORT)]);
+        let allows_dns = |rule: &Rule| {
+            rule.action == Action::Allow
+                && rule.traffic.as_ref().is_some_and(|all| all.iter().all(is_dns))
+                && selectors(rule).iter().all(|selector| self.matching_selectors.contains(selector))
+        };
+        let is_default = |id: &PolicyId| {
+            id != policy && id.namespace == policy.namespace && id.name.as_str() == "default-deny"
+        };
+        direction == Direction::Egress
+            && expanded.iter().all(allows_dns)
+            && self.allowing.iter().any(is_default)
     }
 
     /// Checks one rule as the user wrote it. `expanded` holds the internal rules that it was translated to, and `rules`

@@ -13,7 +13,9 @@ use crate::form::PolicyId;
 use crate::ports::{ICMP, WITH_PORTS};
 
 /// Maximum number of names listed for one group.
-const MAX_LISTED_NAMES: usize = 20;
+pub(super) const MAX_LISTED_NAMES: usize = 20;
+/// Separates a DNS name from a sample address, if a change applies only where the name has such an address.
+pub(super) const AT: &str = " at ";
 
 /// Returns a rule's name and the file location of its policy.
 pub type RuleNames<'a> = &'a dyn Fn(&PolicyId, Option<usize>) -> RuleName;
@@ -67,11 +69,19 @@ fn group(names: &[String], words: &AddressNames) -> PartyGroup {
         addresses.into_iter().map(|address| words.get(address).unwrap_or(address)).collect();
     let mut namespaces = names.iter().map(|name| name.split_once('/').map(|(namespace, _)| namespace));
     let namespace = namespaces.next().flatten().filter(|first| namespaces.all(|other| other == Some(first)));
-    let names: Vec<&String> = named.into_iter().chain(addresses).collect();
+    let with_range = |name: &String| match name.split_once(AT) {
+        Some((pattern, address)) => {
+            format!("{pattern}{AT}{}", words.get(address).map_or(address, String::as_str))
+        }
+        None => name.clone(),
+    };
+    let mut names: Vec<String> =
+        named.into_iter().map(with_range).chain(addresses.into_iter().cloned()).collect();
+    names.dedup();
     PartyGroup {
         count: names.len() as u64,
         namespace: namespace.map(str::to_owned),
-        names: names.into_iter().take(MAX_LISTED_NAMES).cloned().collect(),
+        names: names.into_iter().take(MAX_LISTED_NAMES).collect(),
     }
 }
 

@@ -7,6 +7,7 @@ use tartan_model::{Direction, Verdict};
 use super::evaluator::{GroupEvaluator, Representative};
 use super::groups::Groups;
 use super::interner::Interner;
+use super::samples::NameSample;
 use super::spans::{Span, first_port, marked, overlay, push};
 use super::{DecidingRule, EvaluatedEnds, Survey};
 use crate::engine::Key;
@@ -39,6 +40,8 @@ pub(super) struct Sides {
     egress: Vec<Vec<usize>>,
     /// Indexed by server group, then by client group.
     ingress: Vec<Vec<usize>>,
+    /// The egress results, indexed by sample name, then by server group.
+    by_name: Vec<Vec<usize>>,
     /// The result for an end where no policy is evaluated: all ports are allowed.
     unrestricted: usize,
 }
@@ -57,6 +60,7 @@ impl Sides {
         groups: &Groups<'_>,
         protocols: &BTreeSet<u8>,
         open: &NodePorts<'_>,
+        names: &[NameSample],
         pool: &mut ResultPool,
     ) -> Sides {
         let default_allow =
@@ -69,7 +73,8 @@ impl Sides {
         });
         let unrestricted = pool.span_lists.intern(unrestricted.collect());
         let mut evaluator = GroupEvaluator::new(survey.rulebook.engine(), groups, number, protocols);
-        let mut row = |own_group: usize, direction: Direction| {
+        let mut row = |own_group: usize, direction: Direction, dns_names| {
+            evaluator.dns_names = dns_names;
             let Some(peer_classes) = evaluator.peer_classes(own_group, direction) else {
                 return vec![unrestricted; groups.count()];
             };
@@ -109,8 +114,19 @@ impl Sides {
             let spans = |class: &Option<usize>| class.and_then(|class| span_lists.get(class).copied());
             peer_classes.classes.iter().map(|class| spans(class).unwrap_or(unrestricted)).collect()
         };
-        let mut rows = |direction| (0..groups.count()).map(|own_group| row(own_group, direction)).collect();
-        Sides { egress: rows(Direction::Egress), ingress: rows(Direction::Ingress), unrestricted }
+        let by_name = names
+            .iter()
+            .map(|it| row(it.client, Direction::Egress, std::slice::from_ref(&it.name)))
+            .collect();
+        let mut rows =
+            |direction| (0..groups.count()).map(|own_group| row(own_group, direction, &[])).collect();
+        Sides { egress: rows(Direction::Egress), ingress: rows(Direction::Ingress), by_name, unrestricted }
+    }
+
+    /// Returns the results for connections to addresses outside the cluster that the client has looked up by a sample name.
+    pub(super) fn by_name(&self, sample: usize, server: usize) -> SideResults {
+        let egress = self.by_name.get(sample).and_then(|row| row.get(server));
+        [egress.copied().unwrap_or(self.unrestricted), self.unrestricted]
     }
 
     /// Returns the results for connections from one group to another. An end that is not evaluated allows everything.

@@ -12,6 +12,7 @@ use crate::authorization::is_implied;
 use crate::engine::Key;
 use crate::form::{Action, PeerMatch, Policy, PolicyId, Rule};
 use crate::occupant::Occupant;
+use crate::selector_words::matches_nothing;
 
 /// Reports selectors that match nothing, in the policies for which `is_wanted` returns true. Reports nothing if there
 /// are no pods at all, because then the policies were probably applied before the workloads.
@@ -55,7 +56,23 @@ pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bo
             }
         }
     }
-    findings.into_iter().collect()
+    let mut findings = Vec::from_iter(findings);
+    explain_sets_of_names(of, &mut findings);
+    findings
+}
+
+/// Corrects the findings about rules whose selector matches no address, but does match a network set with DNS names.
+pub(super) fn explain_sets_of_names<K: Key>(of: &Survey<'_, K>, findings: &mut [Finding]) {
+    let sets = of.rulebook.engine().sets_if_any_has_names();
+    for finding in findings.iter_mut().filter(|finding| finding.rule.is_some()) {
+        if let Some(selector) = &finding.selector
+            && sets.iter().any(|(set, labels)| !set.domains.is_empty() && labels.matches(selector))
+        {
+            let reason = "it selects only DNS names, which work only in egress rules that allow; to block a name, allow only \
+                          the names that you need";
+            finding.message = finding.message.replace(&matches_nothing(selector), reason);
+        }
+    }
 }
 
 /// Reports egress rules of pods that deny a multicast or broadcast address. Such rules do not stop delivery to pods,

@@ -48,3 +48,38 @@ fn suggestions_allow_all_names_of_an_address_and_only_trusted_resolvers() {
     assert!(is_denied(&lab.netns("default_new"), 1, PORT));
     assert_eq!(lab.verb("n1", &["explain", "new", &format!("{UNTRUSTED}:53")]).code, 1);
 }
+
+#[test]
+fn a_promotion_can_leave_other_drafts_and_accept_one_denial() {
+    let lab = open("--preset canal");
+    for pod in ["default_client", "default_other"] {
+        look_up(&lab.netns(pod), RESOLVER, "h1.allowed.test", 1);
+        assert_allowed(&lab.netns(pod), 1);
+    }
+    let tartan = |words: &str| lab.verb_for_all_nodes(&Vec::from_iter(words.split(' ')));
+    for words in ["flows", "flows --summary"] {
+        assert!(!tartan(words).ok().stdout.contains("h1.allowed.test"));
+        assert!(tartan(&format!("{words} --names")).ok().stdout.contains("h1.allowed.test"));
+    }
+    let drafts = [
+        ("StagedNetworkPolicy", "client", "selector: app == 'client', types: [Egress]"),
+        ("StagedKubernetesNetworkPolicy", "other", "podSelector: {}, policyTypes: [Egress]"),
+        ("StagedGlobalNetworkPolicy", "global", "types: [Egress]"),
+    ];
+    for (kind, name, spec) in drafts {
+        apply(
+            &lab,
+            &format!(
+                "{{apiVersion: projectcalico.org/v3, kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec}}}}}"
+            ),
+        );
+    }
+    let accepting = "--deny default/client,h1.allowed.test,443/tcp --deny default/client,outside";
+    for words in ["-n shop", "cleint", "client", "client --deny default/client,outside", accepting] {
+        assert_eq!(tartan(&format!("policy promote {words}")).code, 1, "{words}");
+    }
+    tartan(&format!("policy promote -n default client {accepting}")).ok();
+    assert!(is_denied(&lab.netns("default_client"), 1, PORT));
+    assert_allowed(&lab.netns("default_other"), 1);
+    assert!(tartan("denied --staged --since 1h").ok().stdout.contains("default/other"));
+}

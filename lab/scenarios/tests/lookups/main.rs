@@ -10,6 +10,7 @@
 mod default_deny;
 mod learning;
 mod outages;
+mod plans;
 mod real_clients;
 mod reports;
 mod testbed;

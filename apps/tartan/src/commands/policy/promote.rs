@@ -3,11 +3,12 @@
 use std::process::ExitCode;
 use std::time::SystemTime;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tartan_api::rpc::Request;
 use tartan_api::verb::Applied;
-use tartan_flows::suggest::CALICO_SUFFIX;
+use tartan_flows::rows::EdgeRow;
+use tartan_flows::suggest::{self, CALICO_SUFFIX};
 use tartan_objects::change::{CHANGE_ANNOTATION, ChangeMark};
 use tartan_objects::object::{self, Object, ObjectKind, PolicyObjectKind};
 
@@ -80,6 +81,8 @@ struct Promotion {
     /// The enforced policies that are staged for deletion.
     deleted: Vec<Document>,
     staged: Vec<Document>,
+    /// The staged policies that the user has not selected, marked so that the checks ignore them.
+    ignored: Vec<Document>,
 }
 
 pub(crate) fn run(shared: &Shared, args: &PromoteArgs) -> Result<ExitCode> {
@@ -87,13 +90,17 @@ pub(crate) fn run(shared: &Shared, args: &PromoteArgs) -> Result<ExitCode> {
         Some(cluster) => Store::Kubernetes(cluster),
         None => Store::Agent(agent(shared)?),
     };
-    let promotion = Promotion::read(&store)?;
+    let promotion = Promotion::read(&store, args)?;
+    for name in &args.names {
+        let exists = promotion.staged.iter().any(|(_, policy)| has_name(policy, name));
+        ensure!(exists, "there is no staged policy {name:?}; nothing was changed");
+    }
     if promotion.staged.is_empty() {
         bail!("there are no staged policies; `tartan policy suggest --staged` writes some");
     }
     let policies = promotion.policies();
     if !args.force {
-        check(shared, args, &policies)?;
+        check(shared, args, &promotion)?;
     }
     let written = match &store {
         Store::Agent(agent) => promotion.write_to_agent(agent),
@@ -115,18 +122,31 @@ pub(crate) fn run(shared: &Shared, args: &PromoteArgs) -> Result<ExitCode> {
 }
 
 /// Fails if the policies would deny observed traffic or cut a node's connection, or if that cannot be checked.
-fn check(shared: &Shared, args: &PromoteArgs, policies: &[Document]) -> Result<()> {
+fn check(shared: &Shared, args: &PromoteArgs, promotion: &Promotion) -> Result<()> {
     let advice = "cannot check the staged policies; --force skips the check";
     // The agents' copies of the staged policies may be older than those that are about to be written.
-    let breakage = Breakage::find(shared, &args.observed, objects_of(policies)?, true).context(advice)?;
+    let objects = objects_of(&[promotion.policies(), promotion.ignored.clone()].concat())?;
+    let mut breakage = Breakage::find(shared, &args.observed, objects, true).context(advice)?;
+    for traffic in &args.deny {
+        if !breakage.rows.iter().any(|row| is_traffic(row, traffic)) {
+            say(format_args!(
+                "warning: --deny {traffic:?} matches no observed traffic that the policies would deny"
+            ));
+        }
+    }
+    breakage.rows.retain(|row| !args.deny.iter().any(|traffic| is_traffic(row, traffic)));
     breakage.print_notes();
     if !breakage.rows.is_empty() {
         shared.show(&json!({"promoted": [], "observed": breakage.rows}), || table::breakage(&breakage))?;
         bail!(
-            "nothing was changed; correct the staged policies, ignore older traffic with --since, or add --force"
+            "nothing was changed; correct the staged policies, ignore older traffic with --since, or accept a denial with --deny SOURCE,DESTINATION"
         );
     }
     breakage.require_complete().context("nothing was changed")?;
+    // Only global policies apply to nodes.
+    if promotion.staged.iter().all(|(kind, _)| kind.is_namespaced()) {
+        return Ok(());
+    }
     let of_hosts = cut_host_connections(shared).context(advice)?;
     if !of_hosts.is_empty() {
         shared.show(&json!({"promoted": [], "connections": of_hosts}), || table::ending(&of_hosts))?;
@@ -137,16 +157,46 @@ fn check(shared: &Shared, args: &PromoteArgs, policies: &[Document]) -> Result<(
     Ok(())
 }
 
+/// Returns true if a row is the traffic that the user has written as `SOURCE,DESTINATION[,PORT]`.
+fn is_traffic(row: &EdgeRow, text: &str) -> bool {
+    let pair = [&row.source, &row.destination].map(suggest::full_name).join(",");
+    let with_port = |port: u16| [format!("{pair},{port}"), format!("{pair},{port}/{}", row.protocol)];
+    text == pair || row.port.into_iter().flat_map(with_port).any(|written| written == text)
+}
+
+fn has_name(policy: &Value, name: &str) -> bool {
+    text(policy, "/metadata/name") == Some(name) || full_name(policy) == name
+}
+
+fn is_selected(policy: &Value, args: &PromoteArgs) -> bool {
+    let namespace = text(policy, "/metadata/namespace");
+    args.namespace.as_ref().is_none_or(|wanted| namespace == Some(wanted.as_str()))
+        && (args.names.is_empty() || args.names.iter().any(|name| has_name(policy, name)))
+}
+
+/// Returns a staged policy of the same name that has no effect. It lacks the rules, which may be invalid.
+fn ignored(kind: ObjectKind, staged: &Value) -> Value {
+    let metadata =
+        json!({"name": text(staged, "/metadata/name"), "namespace": text(staged, "/metadata/namespace")});
+    let mut spec = serde_json::Map::from_iter([("stagedAction".into(), "Ignore".into())]);
+    spec.extend(text(staged, "/spec/tier").map(|tier| ("tier".into(), tier.into())));
+    json!({"apiVersion": CALICO_VERSION, "kind": kind.name(), "metadata": metadata, "spec": spec})
+}
+
 fn objects_of(policies: &[Document]) -> Result<Vec<Object>> {
     let parse = |(_, policy): &Document| object::parse(&full_name(policy), &policy.to_string());
     Ok(policies.iter().map(parse).collect::<Result<Vec<_>, _>>()?.concat())
 }
 
 impl Promotion {
-    fn read(store: &Store<'_>) -> Result<Promotion> {
+    fn read(store: &Store<'_>, args: &PromoteArgs) -> Result<Promotion> {
         let mut promotion = Promotion::default();
         for (staged_kind, kind) in KINDS.map(|(staged, kind)| (ObjectKind::Policy(staged), kind)) {
             for staged in store.list(staged_kind)? {
+                if !is_selected(&staged, args) {
+                    promotion.ignored.push((staged_kind, ignored(staged_kind, &staged)));
+                    continue;
+                }
                 let enforced = enforced(kind, &staged);
                 let is_general = text(&staged, "/spec/selector").is_none_or(|it| ["", "all()"].contains(&it))
                     && staged.pointer("/spec/podSelector").is_none_or(is_blank);

@@ -70,10 +70,10 @@ pub(crate) fn is_staged_denial(decision: &DecisionRow) -> bool {
 }
 
 /// Returns the table of connections. On a terminal, each working connection takes one line.
-pub(crate) fn flows(rows: &[FlowRow], has_new_columns: bool) -> String {
+pub(crate) fn flows(rows: &[FlowRow], has_new_columns: bool, shows_names: bool) -> String {
     let Some(terminal) = Terminal::get() else {
         let count = if has_new_columns { FLOW_COLUMNS.len() } else { STABLE_COLUMNS[0] };
-        return piped(&FLOW_COLUMNS, count, rows.iter().map(flow_cells));
+        return piped(&FLOW_COLUMNS, count, rows.iter().map(|row| flow_cells(row, shows_names)));
     };
     let name = |end: &EndRow| end.name.as_ref().map_or_else(|| name(end), ToString::to_string);
     let widest = |of: fn(&FlowRow) -> &EndRow| rows.iter().map(|row| name(of(row)).len()).max().unwrap_or(0);
@@ -104,10 +104,11 @@ pub(crate) fn flows(rows: &[FlowRow], has_new_columns: bool) -> String {
 }
 
 /// Returns the summary table, which aggregates connections by source, destination, port and verdict.
-pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool) -> String {
+pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool, shows_names: bool) -> String {
     let Some(terminal) = Terminal::get() else {
         let count = if has_new_columns { EDGE_COLUMNS.len() } else { STABLE_COLUMNS[1] };
-        return piped(&EDGE_COLUMNS, count, without_names(rows).iter().map(edge_cells));
+        let rows = if shows_names { rows.to_vec() } else { without_names(rows) };
+        return piped(&EDGE_COLUMNS, count, rows.iter().map(edge_cells));
     };
     let cells = |row: &EdgeRow| {
         let mut cells = edge_cells(row);
@@ -193,13 +194,17 @@ fn remark(decision: &DecisionRow, failure: Option<&String>) -> String {
     }
 }
 
-fn flow_cells(row: &FlowRow) -> Vec<String> {
+fn flow_cells(row: &FlowRow, shows_names: bool) -> Vec<String> {
     let (source, destination) = (&row.source, &row.destination.end);
     vec![
         or_dash(row.start.clone()),
         if row.end.is_some() { "closed" } else { "open" }.into(),
         name(source),
-        name(destination),
+        destination
+            .name
+            .as_ref()
+            .filter(|_| shows_names)
+            .map_or_else(|| name(destination), ToString::to_string),
         port(destination.port, &row.protocol),
         row.decision.verdict.word().into(),
         or_dash(row.bytes_sent.map(bytes)),
@@ -252,7 +257,7 @@ pub(crate) fn flow_header() -> String {
 
 /// Returns a connection's line for `--follow`.
 pub(crate) fn flow_line(row: &FlowRow) -> String {
-    let mut cells = flow_cells(row);
+    let mut cells = flow_cells(row, false);
     if let Some((cell, name)) =
         cells.get_mut(3).zip(row.destination.end.name.as_ref()).filter(|_| Terminal::get().is_some())
     {

@@ -1,0 +1,90 @@
+//! The additional samples that a comparison of two sets of policies needs: for changed address ranges, and for DNS names.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::successors;
+use std::net::IpAddr;
+use std::slice;
+
+use tartan_model::{Direction, DomainName, DomainPattern};
+
+use super::Survey;
+use super::groups::{Groups, Kind};
+use super::rows::MAX_LISTED_NAMES;
+use crate::engine::Key;
+use crate::labels::POOLS;
+use crate::ranges::Point;
+use crate::rulebook::AddressSignature;
+
+/// The label that replaces `*` in a sample name. No real name has it (RFC 1123, section 2.1).
+const ANY_LABEL: &str = "-";
+
+/// Returns addresses in the ranges that the surveys together treat differently from all their sample addresses. A survey has
+/// only one sample for each network set.
+pub(super) fn more_addresses<K: Key>(surveys: &[&Survey<'_, K>]) -> Vec<IpAddr> {
+    if surveys.len() < 2 {
+        return Vec::new();
+    }
+    let signature =
+        |address| Vec::from_iter(surveys.iter().map(|survey| survey.rulebook.address_signature(address)));
+    let mut samples = BTreeSet::new();
+    let mut taken = BTreeSet::new();
+    for party in surveys.iter().flat_map(|survey| survey.parties) {
+        let addresses = if Kind::of(party) == Kind::Address { &mut samples } else { &mut taken };
+        addresses.extend(party.addresses.iter().copied());
+    }
+    let known: BTreeSet<Vec<AddressSignature>> = samples.difference(&taken).copied().map(signature).collect();
+    let mut boundaries = BTreeSet::new();
+    for survey in surveys {
+        boundaries.extend(survey.rulebook.sample_addresses());
+        let sets = survey.rulebook.engine().sets().filter(|set| set.backends.as_deref() != Some(POOLS));
+        for (first, last) in sets.flat_map(|set| set.addresses.iter()) {
+            boundaries.extend([first].into_iter().chain(last.following()));
+        }
+    }
+    let mut classes: BTreeMap<Vec<AddressSignature>, BTreeSet<IpAddr>> = BTreeMap::new();
+    for boundary in boundaries {
+        let is_free = |address: &IpAddr| !address.is_unspecified() && !taken.contains(address);
+        let Some(address) = successors(Some(boundary), |it| it.following()).find(is_free) else { continue };
+        let class = signature(address);
+        if !known.contains(&class) {
+            let members = classes.entry(class).or_default();
+            members.extend((members.len() <= MAX_LISTED_NAMES).then_some(address));
+        }
+    }
+    classes.into_values().flatten().collect()
+}
+
+/// A DNS name that stands for the patterns that all rules of one group of pods treat alike.
+pub(super) struct NameSample {
+    pub(super) client: usize,
+    pub(super) name: DomainName,
+    pub(super) patterns: Vec<String>,
+}
+
+/// Returns the sample names of all groups. Rules by name can only allow, so a name that matches several patterns needs no
+/// sample of its own.
+pub(super) fn names<K: Key>(surveys: &[&Survey<'_, K>], groups: &Groups<'_>) -> Vec<NameSample> {
+    let mut all = Vec::new();
+    for client in 0..groups.count() {
+        let Some(group) = groups.get(client).filter(|group| group.kind == Kind::Pod) else { continue };
+        let mut conditions = BTreeSet::new();
+        for (number, survey) in surveys.iter().enumerate() {
+            let engine = survey.rulebook.engine();
+            let pods =
+                group.address(number, false).into_iter().flat_map(|address| engine.endpoints_at(address));
+            for policy in pods.flat_map(|(slot, _)| engine.policies_of_pod(slot, Direction::Egress)) {
+                conditions.extend(policy.all_rules().flat_map(|rule| rule.names()).cloned());
+            }
+        }
+        let patterns: BTreeSet<&DomainPattern> = conditions.iter().flat_map(|it| it.patterns()).collect();
+        let mut classes: BTreeMap<Vec<bool>, NameSample> = BTreeMap::new();
+        for pattern in patterns {
+            let Ok(name) = pattern.as_str().replace('*', ANY_LABEL).parse() else { continue };
+            let class = conditions.iter().map(|it| it.has_name(slice::from_ref(&name))).collect();
+            let sample = classes.entry(class).or_insert(NameSample { client, name, patterns: Vec::new() });
+            sample.patterns.push(pattern.to_string());
+        }
+        all.extend(classes.into_values());
+    }
+    all
+}

@@ -795,6 +795,9 @@ spec:
                 type: integer
                 minimum: 0
                 maximum: 4294967295
+              lookupRenewal:
+                description: Whether a pod's connections to an address restart lookupGraceSeconds. A new network gets true.
+                type: boolean
               nodeSourceAddress:
                 description: The address from which nodes connect to pods on the path direct. A network without a value uses block.
                 type: string

@@ -2,7 +2,7 @@
 
 /**
  * @typedef {"pod" | "unknown-pod" | "node" | "outside"} Kind
- * @typedef {{kind: Kind, namespace: string | null, workload: string | null, node: string | null, name?: string | null}} Party
+ * @typedef {{kind: Kind, namespace: string | null, workload: string | null, node: string | null, name?: string | null, lookup_expired?: boolean}} Party
  * @typedef {Party & {labels: Record<string, string>}} Workload
  * @typedef {Party & {address: string, port: number | null, pod: string | null, service?: string | null}} End
  */

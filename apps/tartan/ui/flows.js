@@ -9,7 +9,7 @@ import { bytes, clock, partyName, port, ruleName } from "./format.js";
 const COLUMNS = ["Started", "Source", "Destination", "Port", "Result", "Policy", "Sent", "Received", "State", "Path"];
 
 /** @param {Edge | Flow} traffic @param {number | null} port */
-const keyOf = ({ source, destination, protocol, verdict }, port) => [partyName(source), partyName(destination), protocol, port, verdict].join(" ");
+const keyOf = ({ source, destination, protocol, verdict }, port) => [partyName(source), partyName(destination), destination.lookup_expired, protocol, port, verdict].join(" ");
 
 /** @param {Flow} flow @param {Edge} edge */
 export const belongsTo = (flow, edge) => keyOf(flow, flow.destination.port) === keyOf(edge, edge.port);

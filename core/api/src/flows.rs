@@ -205,12 +205,13 @@ pub struct Party {
 }
 
 impl Party {
-    /// Returns the names by which a rule can match this server.
+    /// Returns the names of the latest lookup, by which a rule can match this server. The other names may have been valid
+    /// for only some of the connections.
     pub fn names(&self) -> Vec<DomainName> {
         if self.is_lookup_expired {
             return Vec::new();
         }
-        self.name.iter().chain(&self.aliases).chain(&self.other_names).cloned().collect()
+        self.name.iter().chain(&self.aliases).cloned().collect()
     }
 }
 
@@ -341,6 +342,9 @@ pub struct Sum {
     pub latest: ConnectionKey,
     /// A sample of the addresses of the end that is not a pod.
     pub addresses: BTreeSet<IpAddr>,
+    /// The [other names](Party::other_names) that the server had in any of the connections.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub other_names: BTreeSet<DomainName>,
     pub totals: Totals,
     #[serde(default)]
     pub outcome: Option<Outcome>,

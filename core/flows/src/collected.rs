@@ -78,6 +78,7 @@ impl Collected {
             .sums
             .entry((parties, decision, (protocol, port), crossing, row.outcome, flags))
             .or_insert(Sum {
+                other_names: [].into(),
                 parties,
                 decision,
                 crossing,

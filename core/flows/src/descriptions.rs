@@ -3,7 +3,7 @@
 //! Connections between the same addresses and to the same port share a description until pods or policies change. The memory
 //! therefore does not grow with the number of connections.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use tartan_api::explain::Verdict;
@@ -135,13 +135,10 @@ impl Descriptions {
     fn end(&mut self, mut party: Party, since_ms: u64) -> End {
         let since = if since_ms == 0 { Since::Before(self.started_ms) } else { Since::Exactly(since_ms) };
         let Some(name) = &party.pod else {
+            // Each combination of other names would get a sum of its own.
+            let workload = self.parties.intern(Party { other_names: BTreeSet::new(), ..party.clone() });
             let party = self.parties.intern(party);
-            return End {
-                pod: party.clone(),
-                workload: party.clone(),
-                previous: party,
-                since: Since::Exactly(0),
-            };
+            return End { pod: party.clone(), workload, previous: party, since: Since::Exactly(0) };
         };
         party.workload = Some(workload_name(name, &party.labels));
         let workload = Party { pod: None, node: None, labels: stable_labels(&party.labels), ..party.clone() };

@@ -127,10 +127,10 @@ pub fn edges_of(flows: &[Flow<'_>]) -> (Vec<Edge>, Vec<usize>) {
 }
 
 /// A party without its labels.
-type Identity<'a> = (PartyKind, Option<&'a str>, Option<&'a str>, Option<&'a str>, DnsNames<'a>);
+type Identity<'a> = (PartyKind, Option<&'a str>, Option<&'a str>, Option<&'a str>, DnsName<'a>);
 
-/// A server's latest name and its other names, and whether their lookups had expired.
-type DnsNames<'a> = (Option<&'a DomainName>, &'a BTreeSet<DomainName>, bool);
+/// A server's latest name, and whether its lookup had expired.
+type DnsName<'a> = (Option<&'a DomainName>, bool);
 
 /// The ends, the protocol and port, and whether the connections were denied.
 type EdgeKey<'a> = (Identity<'a>, Identity<'a>, (u8, u16), bool);
@@ -141,7 +141,7 @@ fn identity(party: &Party) -> Identity<'_> {
         party.namespace.as_deref(),
         party.workload.as_deref(),
         party.node.as_deref(),
-        (party.name.as_ref(), &party.other_names, party.is_lookup_expired),
+        (party.name.as_ref(), party.is_lookup_expired),
     )
 }
 
@@ -256,7 +256,13 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
             by_crossing: BTreeMap::new(),
             newest: (0, 0),
         };
-        edges.entry(key).or_insert_with(empty).add(sum, decision, report.coverage.now);
+        let accumulator = edges.entry(key).or_insert_with(empty);
+        accumulator.add(sum, decision, report.coverage.now);
+        accumulator
+            .edge
+            .destination
+            .other_names
+            .extend(sum.other_names.union(&destination.other_names).cloned());
     }
     let finish = |((source, destination, ..), accumulator): (EdgeKey<'a>, Accumulator)| {
         let mut edge = accumulator.finish();

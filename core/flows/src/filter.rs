@@ -130,8 +130,8 @@ impl Flow<'_> {
     /// Returns true if this connection is one of those that the edge summarizes.
     pub fn belongs_to(&self, edge: &Edge) -> bool {
         let is_same = |end: &Party, party: &Party| {
-            (end.kind, &end.namespace, &end.workload, &end.name)
-                == (party.kind, &party.namespace, &party.workload, &party.name)
+            (end.kind, &end.namespace, &end.workload, &end.name, end.is_lookup_expired)
+                == (party.kind, &party.namespace, &party.workload, &party.name, party.is_lookup_expired)
                 && (party.node.is_none() || end.node == party.node)
         };
         (self.protocol, self.destination.address.port()) == (edge.latest.protocol, edge.latest.server.port())

@@ -92,6 +92,7 @@ impl Snapshot {
                 is_answered: key.is_answered,
                 latest: sum.latest,
                 addresses: sum.addresses,
+                other_names: sum.other_names,
                 totals: sum.totals,
                 outcome: key.outcome,
                 last_start: sum.last_start,

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use tartan_api::flows::{ConnectionKey, Crossing, Decision, Outcome, Party, PartyKind, Sum, Totals};
-use tartan_model::Family;
+use tartan_model::{DomainName, Family};
 
 use crate::entry::{Entry, key_of};
 use crate::interner::Shared;
@@ -18,6 +18,8 @@ const MAX_SUMS: usize = 8_192;
 const MANY_NAMES: usize = 512;
 /// Maximum number of addresses stored in a sum. A sum that has this many may be incomplete.
 pub(crate) const MAX_ADDRESSES: usize = 17;
+/// Maximum number of a server's other DNS names in a sum.
+const MAX_OTHER_NAMES: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct SumKey {
@@ -38,6 +40,7 @@ pub(crate) struct SumKey {
 pub(crate) struct SumValue {
     pub(crate) latest: ConnectionKey,
     pub(crate) addresses: BTreeSet<IpAddr>,
+    pub(crate) other_names: BTreeSet<DomainName>,
     pub(crate) totals: Totals,
     pub(crate) last_start: u64,
 }
@@ -90,7 +93,12 @@ impl Sums {
             family: address.map(Family::of),
         };
         let totals = Totals { connections: u64::from(!is_counted), bytes_sent, bytes_received, first, last };
-        self.insert(key, latest, address, totals, first);
+        let sum = self.insert(key, latest, address, totals, first);
+        for name in &entry.described.ends[1].pod.other_names {
+            if sum.other_names.len() < MAX_OTHER_NAMES && !sum.other_names.contains(name) {
+                sum.other_names.insert(name.clone());
+            }
+        }
     }
 
     /// Adds a sum that a previous agent has saved.
@@ -110,7 +118,8 @@ impl Sums {
             port,
             family,
         };
-        self.insert(key, latest, sum.addresses.iter().copied(), sum.totals, sum.last_start);
+        let restored = self.insert(key, latest, sum.addresses.iter().copied(), sum.totals, sum.last_start);
+        restored.other_names.extend(sum.other_names.iter().cloned());
     }
 
     fn insert(
@@ -120,11 +129,17 @@ impl Sums {
         addresses: impl IntoIterator<Item = IpAddr>,
         totals: Totals,
         last_start: u64,
-    ) {
+    ) -> &mut SumValue {
         if self.all.len() >= MAX_SUMS && !self.all.contains_key(&key) {
             self.make_room();
         }
-        let empty = || SumValue { latest, addresses: BTreeSet::new(), totals: Totals::default(), last_start };
+        let empty = || SumValue {
+            latest,
+            addresses: BTreeSet::new(),
+            other_names: BTreeSet::new(),
+            totals: Totals::default(),
+            last_start,
+        };
         let sum = self.all.entry(key).or_insert_with(empty);
         if totals.last >= sum.totals.last {
             sum.latest = latest;
@@ -132,6 +147,7 @@ impl Sums {
         let room = MAX_ADDRESSES.saturating_sub(sum.addresses.len());
         sum.addresses.extend(addresses.into_iter().take(room));
         (sum.totals, sum.last_start) = (added(sum.totals, totals), sum.last_start.max(last_start));
+        sum
     }
 
     /// Returns the sums that have a connection at or after `time_ms`.

@@ -4,10 +4,10 @@ use std::time::SystemTime;
 
 /// Parses an RFC 3339 time. A time without an offset is in UTC.
 pub fn parse_time(text: &str) -> Option<SystemTime> {
-    if let Ok(time) = humantime::parse_rfc3339_weak(text) {
-        return Some(time);
-    }
-    let (local, offset) = text.rsplit_once(['+', '-'])?;
+    // `humantime` would silently ignore an offset after fractional seconds.
+    let Some((local, offset)) = text.rsplit_once(['+', '-']).filter(|(local, _)| local.contains(':')) else {
+        return humantime::parse_rfc3339_weak(text).ok();
+    };
     let time = humantime::parse_rfc3339_weak(local).ok()?;
     let offset = humantime::parse_rfc3339(&format!("1970-01-01T{offset}:00Z")).ok()?;
     let offset = offset.duration_since(SystemTime::UNIX_EPOCH).ok()?;

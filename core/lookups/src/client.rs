@@ -120,7 +120,8 @@ impl Client {
         let mut has_revived = false;
         for (server, known) in &mut self.servers {
             known.is_connected = connected.contains(&[self.address, *server]);
-            if known.is_connected && self.settings.lifetime.renews {
+            // Once a rule has stopped allowing an address, a connection that another rule allows must not reopen it.
+            if known.is_connected && self.settings.lifetime.renews && !known.is_closed() {
                 has_revived |= known.expires_at() <= self.checked_at;
                 known.renew(self.checked_at, until);
                 known.synchronize([self.address, *server], false, now, send);
@@ -184,7 +185,7 @@ impl Client {
             self.checked_at = now;
         }
         for known in self.servers.values_mut() {
-            let is_wanted = known.denied_at >= known.expires_at();
+            let is_wanted = known.is_connected || known.denied_at >= known.expires_at();
             for entry in &mut known.entries {
                 let withdrawn = if new.renews { 0 } else { std::mem::take(&mut entry.renewed_ms) };
                 entry.expires_at = (entry.expires_at + new.ms(0)).saturating_sub(old.ms(0) + withdrawn);

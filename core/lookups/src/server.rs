@@ -65,6 +65,11 @@ impl Server {
         self.entries.iter().map(|entry| entry.expires_at).max().unwrap_or(0)
     }
 
+    /// Returns true if rules by name have allowed the address, and none does any more.
+    pub(crate) fn is_closed(&self) -> bool {
+        !self.elements.is_empty() && self.elements.iter().all(|(_, is_expired)| *is_expired)
+    }
+
     /// Returns the time since which the pod has neither had a valid lookup nor needed one.
     pub(crate) fn unused_since(&self) -> u64 {
         self.expires_at().max(self.denied_at)

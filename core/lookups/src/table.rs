@@ -265,8 +265,7 @@ impl LookupTable {
     pub fn note_denial(&mut self, client: IpAddr, server: IpAddr, now: u64) {
         let known = self.clients.get_mut(&client).and_then(|client| client.servers.get_mut(&server));
         if let Some(known) = known
-            && !known.elements.is_empty()
-            && known.elements.iter().all(|(_, is_expired)| *is_expired)
+            && known.is_closed()
         {
             known.denied_at = now;
             self.counters.expired = Some((now, client, server));

@@ -232,6 +232,7 @@ fn a_used_address_stays_allowed_until_it_is_idle_for_the_grace_period() {
     assert_eq!(node.server(), Some(false));
     assert!(node.table.of_address(POD.into(), SERVER.into(), HOUR)[0].is_renewed);
     node.sweep(false, HOUR + 600_000);
+    node.sweep(true, HOUR + 605_000);
     assert_eq!(node.server(), Some(true));
 }
 

@@ -324,7 +324,7 @@ fn plan_warns_only_if_a_denial_moves_to_the_other_end() {
     let agent = Agent::new();
     for types in ["Ingress", "Egress", "Ingress,Egress"] {
         let policy = format!("{{apiVersion: {CALICO}, metadata: {{name: a}}, spec: {{types: [{types}]}}}}");
-        agent.write(types, &format!("{POD}---\n{}---\n{policy}", POD.replace("p}", "q}")));
+        agent.write(types, format!("{POD}---\n{}---\n{policy}", POD.replace("p}", "q}")));
     }
     let said = |to| agent.tartan(&["plan", "--from", "Ingress", "--to", to]).stderr;
     assert!(

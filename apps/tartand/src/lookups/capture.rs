@@ -26,8 +26,10 @@ const COPY_INTERVAL: Duration = Duration::from_millis(10);
 /// keeps a closed connection for at least 10 s.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Each of these two tasks uses at most 1/`TIME_SHARE` of a core.
+/// Each of these two tasks uses at most 1/`TIME_SHARE` of a core, unless that would exceed `MAX_INTERVAL`.
 const TIME_SHARE: u32 = 100;
+/// Conntrack keeps a TCP connection for 120 s after an orderly close.
+const MAX_INTERVAL: Duration = Duration::from_secs(100);
 
 /// The fields are dropped in order: deleting the table would drop the answers that are still held.
 pub(super) struct Capture {
@@ -140,7 +142,7 @@ fn read_copies(learner: &Learner, socket: &OwnedFd, saved: &SavedLookups, stop: 
     let run = |interval: Duration, task: &mut dyn FnMut()| {
         let start = Instant::now();
         task();
-        start + interval.max(start.elapsed() * TIME_SHARE)
+        start + (start.elapsed() * TIME_SHARE).clamp(interval, MAX_INTERVAL)
     };
     let is_saved = |version: u64| learner.lock().table.counters().version == version;
     while wait(socket.as_fd(), stop, next_sweep.min(Instant::now() + SAVE_INTERVAL)) {

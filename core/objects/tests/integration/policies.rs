@@ -151,7 +151,10 @@ fn cluster_policy_files_reject_unknown_peers_and_protocols() {
                 "8:12: ingress[0]: a peer must have exactly one of namespaces, pods or (in egress rules)",
             ),
             (ranges.as_str(), "8:12: ingress[0]: a peer must have exactly one of"),
-            (protocol.as_str(), "8:12: ingress[0]: a protocol must be one of tcp, udp or sctp"),
+            (
+                protocol.as_str(),
+                "8:12: ingress[0]: protocols must not be empty, a protocol must be one of tcp, udp or sctp",
+            ),
         ],
     );
     let rule = "action: Accept, from: [{pods: {podSelector: {}}}], \

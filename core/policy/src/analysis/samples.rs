@@ -26,7 +26,8 @@ pub(super) fn more_addresses<K: Key>(surveys: &[&Survey<'_, K>]) -> Vec<IpAddr> 
     }
     let signature =
         |address| Vec::from_iter(surveys.iter().map(|survey| survey.rulebook.address_signature(address)));
-    let mut samples = BTreeSet::new();
+    // The addresses below all mentioned ranges are like any other unmentioned address.
+    let mut samples = BTreeSet::from([IpAddr::from([0, 0, 0, 1]), IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])]);
     let mut taken = BTreeSet::new();
     for party in surveys.iter().flat_map(|survey| survey.parties) {
         let addresses = if Kind::of(party) == Kind::Address { &mut samples } else { &mut taken };

@@ -316,3 +316,70 @@ fn stored_objects_have_the_meaning_that_felix_gives_them() {
         wait_until("the setting ends the warning", SYNC_TIMEOUT, || !is_reported());
     });
 }
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "a change carries the time of its start")]
+fn annotated_policies_wait_for_each_other_and_empty_domains_are_reported() {
+    on_newest("change", &RANGES, &[], |agents| {
+        agents.write(&definitions()).unwrap();
+        let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
+        agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
+        agents.add_pod("n2", "foe", &[("app", "foe")]).unwrap();
+        wait_until_full(agents);
+        let lab = Lab::borrowed(&agents.name().to_string());
+        let mut emptied = only_from("nobody", "projectcalico.org/v3", "emptied");
+        emptied["spec"] = json!({"selector": "app == 'web'", "egress": [{"action": "Allow", "destination": {"domains": null}}]});
+        let file = lab.file("n1", "emptied.json");
+        fs::write(&file, emptied.to_string()).unwrap();
+        let create = ["create", "--filename", file.to_str().unwrap()];
+        wait_until("the kinds are served", SYNC_TIMEOUT, || {
+            run(&mut agents.control().kubectl(&create)).is_ok()
+        });
+        for node in ["n1", "n2"] {
+            wait_until("the rule is reported", NEW_KIND_TIMEOUT, || {
+                lab.status(node)["conditions"].to_string().contains("domains is empty")
+            });
+        }
+
+        let mark = format!("{}/2", std::time::UNIX_EPOCH.elapsed().unwrap().as_millis());
+        let write = |app| {
+            let mut policy = only_from(app, "projectcalico.org/v3", app);
+            policy["metadata"]["annotations"] = json!({"tartan.dev/change": mark});
+            agents.write(&[policy]).unwrap();
+        };
+        write("nobody");
+        std::thread::sleep(Duration::from_secs(1));
+        assert!(connects(agents, "friend", web), "the first part is not enforced alone");
+        write("friend");
+        wait_until("both parts are enforced", SYNC_TIMEOUT, || !connects(agents, "foe", web));
+        assert!(connects(agents, "friend", web));
+    });
+}
+
+#[test]
+fn the_resolvers_of_rke2_and_kubespray_are_trusted() {
+    on_newest("resolvers", &RANGES, &[], |agents| {
+        let names = ["dashboard", "coredns", "rke2-coredns-rke2-coredns"];
+        let [other, kubespray, rke2] = names.map(|name| {
+            let words = [
+                "--namespace=kube-system",
+                "create",
+                "service",
+                "clusterip",
+                name,
+                "--tcp=53",
+                "--output=jsonpath={.spec.clusterIP}",
+            ];
+            run(&mut agents.control().kubectl(&words)).unwrap().trim().parse::<IpAddr>().unwrap()
+        });
+        let lab = Lab::borrowed(&agents.name().to_string());
+        let mut network = lab.ask("n1", &["get", "clusternetwork"])[0].take();
+        network["spec"]["trustedResolvers"] = json!(["192.0.2.53"]);
+        let file = lab.file("n1", "network.json");
+        fs::write(&file, network.to_string()).unwrap();
+        let expected = format!("trustedResolvers [{kubespray}, {rke2}, 169.254.20.10, 169.254.25.10] ->");
+        wait_until(&format!("{expected}, without {other}"), SYNC_TIMEOUT, || {
+            lab.verb("n1", &["plan", "-f", file.to_str().unwrap()]).stdout.contains(&expected)
+        });
+    });
+}

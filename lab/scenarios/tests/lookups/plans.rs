@@ -35,7 +35,11 @@ fn edits_that_open_or_cut_egress_are_listed() {
             false,
         ),
         (policy(&["*.other.test"]), "*.other.test", true),
-        (network_with(&lab, "trustedResolvers", json!([SERVICE])), "use the resolvers 192.0.2.2", false),
+        (
+            network_with(&lab, "trustedResolvers", json!([SERVICE])),
+            "use the resolvers 169.254.20.10, 192.0.2.2",
+            false,
+        ),
         (policy_with(&json!({"selector": "set == 'partners'"})), "192.0.2.128/25", false),
         (set("partners", &["192.0.2.128/25", "198.18.0.0/24"]), "198.18.0.0/24", true),
     ];

@@ -220,12 +220,13 @@ fn changes_reach_an_agent_of_release_0_3() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a change carries the time of its start")]
 fn an_unfinished_change_is_held_then_enforced_and_reported() {
     let lab = up("sqlite");
     let [friend, near, far] = ["friend", "near", "far"].map(|pod| Place::pod(&lab, pod));
     let is_reported = |node| lab.verb(node, &["status", "-o", "json"]).stdout.contains("ChangeIncomplete");
     let started_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis();
-    let objects = ["policy/default/to-near", "policy/default/to-far", "policy/default/missing"];
+    let objects = ["policy/default/to-near", "policy/default/to-far", "policy/default/to-foe"];
     let record = json!({"node": "n1", "started_ms": started_ms, "objects": objects});
     lab.end_agent("n2", Signal::SIGTERM);
     let record = ("change/1".to_owned(), Some(record.to_string().into_bytes()));
@@ -238,5 +239,7 @@ fn an_unfinished_change_is_held_then_enforced_and_reported() {
     wait_until("all nodes report the change", TIMEOUT, || NODES.into_iter().all(is_reported));
     wait_until("its parts are enforced", TIMEOUT, || !friend.reaches(&near, PORT));
     apply(&lab, &only_from("near", &["friend"]));
-    assert!(friend.reaches(&near, PORT) && !NODES.into_iter().any(is_reported));
+    assert!(friend.reaches(&near, PORT) && is_reported("n1"));
+    apply(&lab, &only_from("foe", &[]));
+    assert!(!NODES.into_iter().any(is_reported));
 }

@@ -147,6 +147,11 @@ fn check(shared: &Shared, args: &PromoteArgs, promotion: &Promotion) -> Result<(
     if promotion.staged.iter().all(|(kind, _)| kind.is_namespaced()) {
         return Ok(());
     }
+    ensure!(
+        promotion.ignored.iter().all(|(kind, _)| kind.is_namespaced()),
+        "nothing was changed, because the nodes' own connections can be checked only for all staged global policies together; \
+         promote them all, or add --force"
+    );
     let of_hosts = cut_host_connections(shared).context(advice)?;
     if !of_hosts.is_empty() {
         shared.show(&json!({"promoted": [], "connections": of_hosts}), || table::ending(&of_hosts))?;

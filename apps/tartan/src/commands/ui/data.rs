@@ -202,8 +202,9 @@ impl Data {
 
 fn id_of(edge: &Edge) -> String {
     let (source, destination) = (full_name(&edge.source), full_name(&edge.destination));
+    let expired = if edge.destination.is_lookup_expired { " expired" } else { "" };
     format!(
-        "{source} {destination} {}/{} {:?}",
+        "{source} {destination} {}/{} {:?}{expired}",
         edge.latest.server.port(),
         edge.latest.protocol,
         edge.verdict

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
-use tartan_api::rpc::Failure;
+use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
-use tartan_store::{Durability, EntryKey, Expect, Store, StoreError, VALUE_MAX, check_value};
+use tartan_objects::object::ObjectKey;
+use tartan_store::{Durability, EntryKey, Expect, Revision, Store, StoreError, VALUE_MAX, check_value};
 use tracing::warn;
 
 use crate::cluster::edits::WritePlan;
@@ -16,6 +17,7 @@ use crate::cluster::kv::store_failure;
 use crate::cluster::kv::tombstones::delete_object;
 use crate::cluster::{Edit, IsRemembered};
 use crate::node::random_u64;
+use crate::reply::failure;
 use crate::state::unix_millis;
 
 /// The key prefix of change records.
@@ -24,6 +26,8 @@ pub(super) const CHANGES: &str = "change/";
 const OLDEST_GENERATION: u32 = 0;
 /// The age from which a record's writer is assumed to have failed. It leaves room for differences between clocks.
 const ABANDONED_MS: u64 = 300_000;
+/// The age from which a record is removed although its change was never repeated.
+const FORGOTTEN_MS: u64 = 86_400_000;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ChangeRecord {
@@ -96,15 +100,18 @@ impl ChangeWriter {
             record.objects.clear();
         }
         store.put(key, &encode(&record), Expect::Any, Durability::Crash).map_err(store_failure)?;
-        if let Err(error) = write_entries(store, plan).and_then(|()| store.delete(key, Expect::Any)) {
-            let mut failure = store_failure(error);
-            failure.message += "; the change may be incomplete, so run the command again";
-            return Err(failure);
-        }
-        Ok(())
+        let mut error = match write_entries(store, plan).and_then(|()| store.delete(key, Expect::Any)) {
+            Ok(Some(_)) => return Ok(()),
+            Ok(None) => {
+                failure(FailureCode::Store, "the store has lost entries while they were being written")
+            }
+            Err(error) => store_failure(error),
+        };
+        error.message += "; the change may be incomplete, so run the command again";
+        Err(error)
     }
 
-    /// Removes the records that failed commands have left for the objects of these edits.
+    /// Removes the records of failed commands, if these edits have the objects that were still missing.
     fn remove_failed_records(&self, store: &dyn Store, edits: &[Edit]) -> Result<(), StoreError> {
         let key_of = |edit: &Edit| match edit {
             Edit::Put(object) => object.key().to_string(),
@@ -118,12 +125,33 @@ impl ChangeWriter {
             } else {
                 record.is_abandoned(unix_millis()) || !has_agent(store, &record.node)?
             };
-            if has_failed && record.overlaps(&objects) {
+            let others = record.objects.difference(&objects);
+            let is_repeated =
+                has_failed && record.overlaps(&objects) && are_written_since(store, others, entry.revision)?;
+            if is_repeated || unix_millis().saturating_sub(record.started_ms) > FORGOTTEN_MS {
                 store.delete(&entry.key, Expect::Any)?;
             }
         }
         Ok(())
     }
+}
+
+/// Returns true if each object was written or deleted after a revision.
+fn are_written_since<'a>(
+    store: &dyn Store,
+    objects: impl Iterator<Item = &'a String>,
+    revision: Revision,
+) -> Result<bool, StoreError> {
+    for object in objects.filter_map(|key| ObjectKey::parse(key)) {
+        let mut entry = store.get(&object.to_string())?;
+        if entry.is_none() {
+            entry = store.get(&EntryKey::Deleted(object).to_string())?;
+        }
+        if entry.is_none_or(|entry| entry.revision < revision) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn has_agent(store: &dyn Store, node: &str) -> Result<bool, StoreError> {

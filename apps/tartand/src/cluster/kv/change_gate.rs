@@ -4,8 +4,7 @@
 //! batch are therefore held or passed as a whole. The entries of nodes and pods always pass.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tartan_model::Names;
 use tartan_store::Change;
@@ -15,54 +14,65 @@ use crate::cluster::kv::barrier::WAITS;
 use crate::cluster::kv::change::{CHANGES, ChangeRecord, object_of};
 use crate::state::time_of_millis;
 
+/// Maximum time for which objects are held. Overlapping changes of the same objects could otherwise hold them forever.
+const MAX_HOLD: Duration = Duration::from_secs(60);
+
 #[derive(Default)]
 pub(super) struct ChangeGate {
     /// The records in the store, by key.
     open: BTreeMap<String, OpenChange>,
-    held: Vec<Change>,
-    held_objects: BTreeSet<String>,
+    /// No two groups share a record or an object.
+    held: Vec<Group>,
+    /// Requests of `apply --wait`, with their arrival. Each waits for the objects that were held by then.
+    barriers: Vec<(Instant, Change)>,
+    /// The time of the latest listing.
+    listed_at: Option<Instant>,
 }
 
 struct OpenChange {
     record: ChangeRecord,
-    /// True if some of its objects may have been written.
-    has_begun: bool,
     /// `None` once the change is overdue.
     deadline: Option<Instant>,
+}
+
+/// Entries that pass together, once none of the records is open.
+struct Group {
+    records: BTreeSet<String>,
+    objects: BTreeSet<String>,
+    changes: Vec<Change>,
+    since: Instant,
+}
+
+impl Group {
+    fn is_linked_to(&self, other: &Group) -> bool {
+        !self.records.is_disjoint(&other.records) || !self.objects.is_disjoint(&other.objects)
+    }
+
+    fn followed_by(mut self, later: Group) -> Group {
+        self.records.extend(later.records);
+        self.objects.extend(later.objects);
+        self.changes.extend(later.changes);
+        self.since = self.since.min(later.since);
+        self
+    }
 }
 
 impl ChangeGate {
     /// Starts again from a listing of the whole store. Returns the entries that the agent may get now.
     pub(super) fn pass_listing(&mut self, entries: Vec<Change>, now: Instant, now_ms: u64) -> Vec<Change> {
-        *self = ChangeGate::default();
+        *self = ChangeGate { listed_at: Some(now), ..ChangeGate::default() };
         self.add_records(&entries, now);
         for change in self.open.values_mut() {
-            change.has_begun = true;
             change.deadline.take_if(|_| change.record.is_abandoned(now_ms));
         }
-        self.filter(entries, self.is_holding(), now)
+        // A listing does not show which objects a change has deleted, so it waits for all changes.
+        self.filter(entries, self.open.keys().cloned().collect(), now)
     }
 
     /// Takes a batch from the watch, which may be empty. Returns the changes that the agent may get now.
     pub(super) fn pass(&mut self, batch: Vec<Change>, now: Instant) -> Vec<Change> {
         self.add_records(&batch, now);
-        if self.open.is_empty() {
-            return batch;
-        }
-        let objects: BTreeSet<String> = batch.iter().filter_map(|change| object_of(change.key())).collect();
-        let mut holds_objects = !self.held_objects.is_disjoint(&objects);
-        // Repeated writes of one object are no progress, and must not postpone the deadline.
-        let new_objects = &objects - &self.held_objects;
-        for change in self.open.values_mut() {
-            if change.deadline.is_some() && change.record.overlaps(&objects) {
-                holds_objects = true;
-                change.has_begun = true;
-                if change.record.overlaps(&new_objects) {
-                    change.deadline = Some(now + CHANGE_TIMEOUT);
-                }
-            }
-        }
-        self.filter(batch, holds_objects, now)
+        self.filter(batch, BTreeSet::new(), now)
     }
 
     fn add_records(&mut self, batch: &[Change], now: Instant) {
@@ -72,39 +82,68 @@ impl ChangeGate {
                 && let Ok(record) = serde_json::from_slice(&entry.value)
             {
                 let deadline = Some(now + CHANGE_TIMEOUT);
-                self.open.insert(entry.key.clone(), OpenChange { record, has_begun: false, deadline });
+                self.open.insert(entry.key.clone(), OpenChange { record, deadline });
             }
         }
     }
 
-    fn filter(&mut self, batch: Vec<Change>, holds_objects: bool, now: Instant) -> Vec<Change> {
+    fn filter(&mut self, batch: Vec<Change>, records: BTreeSet<String>, now: Instant) -> Vec<Change> {
+        if self.open.is_empty() {
+            return batch;
+        }
+        let mut group = Group { records, objects: BTreeSet::new(), changes: Vec::new(), since: now };
         let mut passed = Vec::new();
         for change in batch {
-            if let Change::Delete { key, .. } = &change {
-                self.open.remove(key);
-            }
-            if holds_objects && let Some(object) = object_of(change.key()) {
-                self.held_objects.insert(object);
-                self.held.push(change);
-            } else if !self.held.is_empty() && change.key().starts_with(WAITS) {
-                // `apply --wait` may be waiting for a held object.
-                self.held.push(change);
+            if let Some(object) = object_of(change.key()) {
+                group.objects.insert(object);
+                group.changes.push(change);
+            } else if change.key().starts_with(WAITS) {
+                self.barriers.push((now, change));
             } else {
                 passed.push(change);
             }
         }
-        for change in self.open.values_mut() {
-            change.deadline.take_if(|deadline| *deadline <= now);
+        self.hold(group, now);
+        for change in &passed {
+            if let Change::Delete { key, .. } = change {
+                self.open.remove(key);
+            }
         }
-        if !self.is_holding() {
-            self.held_objects.clear();
-            passed.extend(mem::take(&mut self.held));
-        }
+        self.release(now, &mut passed);
         passed
     }
 
-    pub(super) fn is_holding(&self) -> bool {
-        self.open.values().any(|change| change.has_begun && change.deadline.is_some())
+    fn hold(&mut self, mut group: Group, now: Instant) {
+        for (key, change) in &mut self.open {
+            if change.deadline.is_some() && change.record.overlaps(&group.objects) {
+                group.records.insert(key.clone());
+                change.deadline = Some(now + CHANGE_TIMEOUT);
+            }
+        }
+        for earlier in Vec::from_iter(self.held.extract_if(.., |earlier| earlier.is_linked_to(&group))) {
+            group = earlier.followed_by(group);
+        }
+        for (_, change) in self.open.iter_mut().filter(|(key, _)| group.records.contains(*key)) {
+            change.deadline = change.deadline.map(|deadline| deadline.min(group.since + MAX_HOLD));
+        }
+        self.held.push(group);
+    }
+
+    fn release(&mut self, now: Instant, passed: &mut Vec<Change>) {
+        for change in self.open.values_mut() {
+            change.deadline.take_if(|deadline| *deadline <= now);
+        }
+        let is_awaited = |key: &String| self.open.get(key).is_some_and(|change| change.deadline.is_some());
+        for group in self.held.extract_if(.., |group| !group.records.iter().any(is_awaited)) {
+            passed.extend(group.changes);
+        }
+        let due = self.barriers.extract_if(.., |(at, _)| self.held.iter().all(|group| group.since > *at));
+        passed.extend(due.map(|(_, barrier)| barrier));
+    }
+
+    /// Returns true while the objects of the latest listing are held.
+    pub(super) fn holds_listing(&self) -> bool {
+        self.held.iter().any(|group| Some(group.since) == self.listed_at)
     }
 
     /// Restarts the deadlines. While the store is unreachable, the missing objects cannot arrive.
@@ -172,8 +211,9 @@ mod tests {
         let mut gate = ChangeGate::default();
         let mut pass = |batch| keys(gate.pass(batch, Instant::now()));
         assert_eq!(pass(vec![record("change/1", &[A, B]), put(A), put(BLOCK)]), [BLOCK]);
-        assert_eq!(pass(vec![put(C), put("wait/1")]), [C]);
-        assert_eq!(pass(vec![delete(B), delete("change/1")]), [A, "wait/1", B]);
+        assert!(pass(vec![record("change/2", &[C]), put(C)]).is_empty());
+        assert_eq!(pass(vec![delete("change/2"), put("wait/1")]), [C]);
+        assert_eq!(pass(vec![delete(B), delete("change/1")]), [A, B, "wait/1"]);
     }
 
     #[test]
@@ -190,10 +230,20 @@ mod tests {
         let start = Instant::now();
         gate.pass(vec![record("change/1", &[A, B, C]), put(A)], start);
         assert!(gate.pass(vec![put(B)], start + CHANGE_TIMEOUT).is_empty());
-        assert_eq!(keys(gate.pass(vec![put(B)], start + 2 * CHANGE_TIMEOUT)), [A, B, B]);
+        assert_eq!(keys(gate.pass(Vec::new(), start + 2 * CHANGE_TIMEOUT)), [A, B]);
         assert!(gate.incomplete()[0].contains(A));
         gate.pass(vec![delete("change/1")], start + 2 * CHANGE_TIMEOUT);
         assert!(gate.incomplete().is_empty());
+    }
+
+    #[test]
+    fn endless_writes_cannot_hold_an_object_forever() {
+        let mut gate = ChangeGate::default();
+        let start = Instant::now();
+        gate.pass(vec![record("change/1", &[A, B])], start);
+        let mut times = (0..100).map(Duration::from_secs);
+        assert_eq!(times.find(|time| !gate.pass(vec![put(A)], start + *time).is_empty()), Some(MAX_HOLD));
+        assert_eq!(gate.incomplete().len(), 1);
     }
 
     #[test]

@@ -40,8 +40,6 @@ pub(super) struct Watcher {
     writes: Sender<Write>,
     recovery: StoreRecovery,
     gate: ChangeGate,
-    /// True while the gate holds the objects of a listing, which the sync must wait for.
-    is_listing_held: bool,
     /// The error for each object that cannot be parsed because it is corrupt or from a newer release, by key.
     unreadable: BTreeMap<String, String>,
     /// The last logged error, while the store is unreachable.
@@ -63,7 +61,6 @@ impl Watcher {
             writes,
             recovery,
             gate: ChangeGate::default(),
-            is_listing_held: false,
             unreadable: BTreeMap::new(),
             failure: None,
         }
@@ -153,7 +150,6 @@ impl Watcher {
             info!("the store was wiped, replaced or restored; writing {entries} entries of this node again");
         }
         let passed = self.gate.pass_listing(diff.changes, Instant::now(), unix_millis());
-        self.is_listing_held = self.gate.is_holding();
         self.report_batch(passed)?;
         self.report(ClusterEvent::IncompleteChanges(self.gate.incomplete()))?;
         if !diff.restores.is_empty() && self.writes.send(Write::Restore(diff.restores)).is_err() {
@@ -173,14 +169,14 @@ impl Watcher {
             self.report(ClusterEvent::Available)?;
         }
         let (unreadable, summary) = (self.unreadable.clone(), self.recovery.summary());
+        let held_listing = self.gate.holds_listing();
         let incomplete = self.gate.incomplete();
         let passed = self.gate.pass(changes, Instant::now());
         if incomplete != self.gate.incomplete() {
             self.report(ClusterEvent::IncompleteChanges(self.gate.incomplete()))?;
         }
         self.report_batch(passed)?;
-        let ends_listing = !self.gate.is_holding() && std::mem::take(&mut self.is_listing_held);
-        if ends_listing || unreadable != self.unreadable {
+        if held_listing != self.gate.holds_listing() || unreadable != self.unreadable {
             self.report_sync_state()?;
         }
         if summary != self.recovery.summary() {
@@ -194,7 +190,7 @@ impl Watcher {
     /// traffic.
     fn report_sync_state(&self) -> Flow {
         self.report(ClusterEvent::Unreadable(self.unreadable.values().cloned().collect()))?;
-        if self.unreadable.is_empty() && !self.is_listing_held {
+        if self.unreadable.is_empty() && !self.gate.holds_listing() {
             self.report(ClusterEvent::Synced)
         } else {
             Flow::Continue(())

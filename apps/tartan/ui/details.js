@@ -134,7 +134,7 @@ function evaluation(edge, { explanation: { verdict, reason, steps, problem }, po
     policy !== null && html("p", {}, "The denial may be intended. If it is not:"),
     policy !== null && html("ol", {}, hasMismatch && html("li", {}, "Give the client's pods the required label."), html("li", {}, `${hasMismatch ? "Or apply" : "Apply"} this policy, which adds one exception:`)),
     policy !== null && html("pre", { tabindex: 0 }, policy),
-    verdict === "deny" && policy === null && html("p", { class: "hint" }, "No additional NetworkPolicy can allow exactly this connection. Change the deciding policy instead."),
+    verdict === "deny" && policy === null && !edge.destination.lookup_expired && html("p", { class: "hint" }, "No additional NetworkPolicy can allow exactly this connection. Change the deciding policy instead."),
     ...warnings.map((warning) => html("p", { class: "notice" }, warning)),
   ];
 }

@@ -123,8 +123,11 @@ impl Fleet {
 
     /// Returns the first agent that answers. If `node` is given, only that node's agent counts. If no agent matches, returns
     /// `None`, or an error if some agent did not answer.
-    fn find(&self, node: Option<&NodeName>) -> Result<Option<(String, Agent)>> {
-        let mut unasked = self.agents()?.into_iter().filter_map(|(name, agent)| Some((name, agent.ok()?)));
+    pub(crate) fn find(&self, node: Option<&NodeName>) -> Result<Option<(String, Agent)>> {
+        let mut agents = Vec::from_iter(self.agents()?);
+        // An agent is usually listed under its node's name.
+        agents.sort_by_key(|(name, _)| node.is_none_or(|node| node.as_str() != name));
+        let mut unasked = agents.into_iter().filter_map(|(name, agent)| Some((name, agent.ok()?)));
         let ((sender, answers), mut pending, mut first_error) = (mpsc::channel(), BTreeSet::new(), None);
         loop {
             let next = unasked.next();

@@ -101,16 +101,23 @@ pub(crate) fn local_links(policy: &PolicyState, inputs: PolicyInputs<'_>) -> (Ho
 
 /// Returns the host endpoint that applies at each node address, or `None` for an address at which none applies.
 ///
-/// Only nodes that have a host endpoint for a specific interface are included. On other nodes, the wildcard host
-/// endpoint (`interfaceName: "*"`) applies at every address.
+/// Only nodes that have a host endpoint for a specific interface, or one with `expectedIPs`, are included. On other
+/// nodes, the wildcard host endpoint (`interfaceName: "*"`) has every address.
 pub(crate) fn enforcing_hosts(
     policy: &PolicyState,
     inputs: PolicyInputs<'_>,
 ) -> BTreeMap<IpAddr, Option<EndpointId>> {
     let all_hosts = policy.hosts().all();
     let is_for_one_link = |host: &Host| host.interface != Some(HostInterface::Every);
-    let affected_nodes: BTreeSet<&Name> =
+    let mut affected_nodes: BTreeSet<&Name> =
         all_hosts.values().filter(|host| is_for_one_link(host)).map(|host| &host.node).collect();
+    for object in policy.hosts().objects().values() {
+        if let Some(spec) = spec_of(object)
+            && !spec.expected_ips.is_empty()
+        {
+            affected_nodes.insert(&spec.node);
+        }
+    }
     if affected_nodes.is_empty() {
         return BTreeMap::new();
     }
@@ -127,6 +134,11 @@ pub(crate) fn enforcing_hosts(
         let node = nodes.get(name);
         // A host endpoint applies to its whole interface, even if it lists the addresses of only one family.
         addresses.extend(node.into_iter().flat_map(Node::all_addresses));
+        if let Some(node) = node
+            && hosts.iter().any(|(_, host)| !is_for_one_link(host))
+        {
+            addresses.extend(addresses_of_node(inputs, node));
+        }
         if node.is_some_and(|node| node.id == inputs.local.id()) {
             addresses.extend(inputs.local.router_link_addresses());
         }

@@ -3,6 +3,7 @@
 //!
 //! The connection passes a list of [stages](stages::STAGES). Each returns a finding, and `text` writes the answer.
 
+mod entry;
 mod names;
 pub(super) mod path;
 pub(crate) mod routing;
@@ -15,13 +16,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::{Explain, Explanation, Party};
 
-use tartan_model::NodeName;
-
 use crate::query::resolve::{self, ExplainError};
 use crate::{World, addresses};
 use routing::RoutingState;
 use service::ServiceTargets;
-use stages::{STAGES, Stage};
+use stages::{AFTER_ENTRY, STAGES, Stage};
 use trace::{Finding, Trace};
 
 /// Maximum number of a Service's pods that are evaluated.
@@ -48,13 +47,24 @@ pub fn explain(
 pub fn explain_service(
     world: &World,
     query: &Explain,
-    ServiceTargets { service: name, endpoints: backends, masqueraded_by, doubt, .. }: &ServiceTargets,
+    ServiceTargets { service: name, endpoints: backends, entry, doubt, .. }: &ServiceTargets,
     routing: &impl RoutingState,
 ) -> Result<Option<Explanation>, ExplainError> {
     let to_backend = |backend: &SocketAddr| {
         let query =
             Explain { destination: Party::Address(backend.ip()), port: backend.port(), ..query.clone() };
-        masqueraded(world, routing, trace(world, routing, &query)?, masqueraded_by.as_ref())
+        let direct = trace(world, routing, &query)?;
+        let Some(entry) = entry else { return through_kube_proxy(world, routing, direct) };
+        if entry.is_direct(world) || direct.isolation().is_some() {
+            return Ok(direct);
+        }
+        let mut trace = Trace::new(&query, (entry.client, backend.ip()));
+        entry.follow(world, &mut trace);
+        for stage in AFTER_ENTRY {
+            let finding = stage(world, routing, &mut trace);
+            trace.findings.extend(finding);
+        }
+        Ok(trace)
     };
     let traces = backends.iter().take(MAX_BACKENDS).map(to_backend).collect::<Result<_, _>>()?;
     let Some((mut trace, denied, count)) = first_denied(traces) else { return Ok(None) };
@@ -67,6 +77,13 @@ pub fn explain_service(
         backends += &format!(", {denied} of which are denied");
     }
     trace.findings.insert(0, Finding::Service { name: name.clone(), backends, port: trace.query.port });
+    if let Party::Name(name) = &query.destination {
+        trace.name = Some(name.clone());
+        let hint = format!(
+            "{name} leads to a Service, and rules by name do not match its pods; select them by label"
+        );
+        trace.findings.splice(0..0, trace.is_denied().then_some(Finding::Hint(hint)));
+    }
     trace.findings.splice(0..0, doubt.clone().map(Finding::Hint));
     Ok(Some(Explanation {
         allowed_backends: Some((count - denied) as u64),
@@ -113,34 +130,23 @@ fn trace_pair(world: &World, routing: &dyn RoutingState, query: &Explain, pair: 
     at_client.filter(|it| it.is_denied() && !it.is_denied_on_ingress()).unwrap_or(trace)
 }
 
-/// Corrects a trace if this node or kube-proxy masquerades the client. The server then sees a node's address.
-fn masqueraded(
+/// Corrects a trace if kube-proxy masquerades the client. The server then sees the address of the client's node.
+fn through_kube_proxy(
     world: &World,
     routing: &dyn RoutingState,
     mut direct: Trace,
-    by: Option<&NodeName>,
 ) -> Result<Trace, ExplainError> {
     let [client, server] = direct.ends().map(|address| addresses::node_at(world, address));
     let is_remote = client != server && !addresses::is_node_address(world, direct.from);
-    let own = client
-        .and_then(|node| addresses::node_name(world, node))
-        .filter(|_| is_remote && world.services.table().is_none());
-    // Masquerading follows the policies of the node that does it.
-    let is_later =
-        |node: &&NodeName| server.and_then(|server| addresses::node_name(world, server)) != Some(*node);
-    let hint = |node: &NodeName| format!("the pod sees the address of node {node}, not the client's");
-    if client.is_none() && !direct.is_denied() {
-        direct.findings.extend(by.filter(|node| !is_later(node)).map(hint).map(Finding::Hint));
-    }
-    let by_tartan = by.filter(is_later).map(|node| (node, hint(node)));
-    let by = by_tartan.filter(|_| !direct.is_denied() || direct.is_denied_on_ingress());
-    if let Some((node, hint)) = by
-        .clone()
-        .or_else(|| own.filter(|_| !direct.is_denied()).zip(routing.service_masquerade(direct.from)))
+    if is_remote
+        && world.services.table().is_none()
+        && !direct.is_denied()
+        && let Some(node) = client.and_then(|node| addresses::node_name(world, node))
+        && let Some(hint) = routing.service_masquerade(direct.from)
     {
         let masqueraded =
             trace(world, routing, &Explain { source: Party::Node(node.clone()), ..direct.query.clone() })?;
-        if by.is_some() || masqueraded.is_denied_on_ingress() {
+        if masqueraded.is_denied_on_ingress() {
             direct = Trace { from: direct.from, ..masqueraded };
         }
         direct.findings.insert(0, Finding::Hint(hint));

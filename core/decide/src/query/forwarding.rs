@@ -37,13 +37,36 @@ pub(crate) fn denying_node(
         if node_of(other) == Some(node) {
             return None;
         }
+        let [flow, pre_dnat] = [flow, pre_dnat].map(|flow| topology.flow_at(direction, flow));
+        let explanation = Crossing { node, direction, towards }.denial(world, topology, &flow, &pre_dnat)?;
+        Some((node, explanation))
+    })
+}
+
+/// The interface at which a forwarded connection enters or leaves a node.
+pub(crate) struct Crossing {
+    pub(crate) node: NodeId,
+    pub(crate) direction: Direction,
+    /// An address of the interface, or one behind it.
+    pub(crate) towards: IpAddr,
+}
+
+impl Crossing {
+    /// Returns the explanation if the interface's host endpoint denies a connection.
+    pub(crate) fn denial(
+        &self,
+        world: &World,
+        topology: &impl Topology,
+        flow: &Flow,
+        pre_dnat: &Flow,
+    ) -> Option<Explanation> {
+        let Crossing { node, direction, towards } = *self;
         let is_own = topology.node_with_address(towards) == Some(node);
         let host = EndpointId::Host(host_towards(world, &node, towards, is_own)?);
-        let [flow, pre_dnat] = [flow, pre_dnat].map(|flow| topology.flow_at(direction, flow));
-        let pre_dnat = Some(&pre_dnat).filter(|pre_dnat| !topology.is_failsafe(node, direction, pre_dnat));
-        let explanation = world.policy.engine().explain_host(&host, direction, &flow, pre_dnat);
-        (explanation.verdict == Verdict::Deny).then_some((node, explanation))
-    })
+        let pre_dnat = Some(pre_dnat).filter(|pre_dnat| !topology.is_failsafe(node, direction, pre_dnat));
+        let explanation = world.policy.engine().explain_host(&host, direction, flow, pre_dnat);
+        (explanation.verdict == Verdict::Deny).then_some(explanation)
+    }
 }
 
 /// Returns the host endpoint of the interface through which a node forwards packets to or from `other`. `is_own` is

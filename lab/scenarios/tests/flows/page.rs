@@ -1,15 +1,17 @@
 //! Tests the web page of `tartan ui` in Chromium.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tartan_api::explain::Verdict;
+use tartan_model::Family;
 use tartan_scenarios::figures::promised;
-use tartan_scenarios::policies::apply;
-use tartan_scenarios::run;
+use tartan_scenarios::lookups::{ALLOWED_TIMEOUT, DENIED_TIMEOUT, RESOLVER, Stub, only_names};
+use tartan_scenarios::policies::{add_pods, apply};
+use tartan_scenarios::{Lab, inside, run, wait_until};
 
 use crate::browser::{Browser, Ui};
 use crate::mock_agent::{
@@ -296,4 +298,32 @@ fn a_namespace_of_45_workloads_fits_the_window_and_can_be_narrowed() {
     }
     browser.wait_for("texts('.frame .title').sort().join() === 'blog,store'");
     assert_eq!(browser.errors, [""; 0]);
+}
+
+#[test]
+fn a_denial_by_name_is_explained_by_the_clients_agent() {
+    let options = format!(
+        "--preset canal --nodes 2 --pods 0 --set trustedResolvers=[{RESOLVER}] --set lookupGraceSeconds=0 --set lookupRenewal=false"
+    );
+    let lab = Lab::up("t-why", &Vec::from_iter(options.split(' ')));
+    lab.serve_outside_names();
+    add_pods(&lab, &["edge@n2"]);
+    apply(&lab, &only_names("edge", &["*.allowed.test"]).to_string());
+    inside(&lab.netns("default_edge"), || {
+        let server =
+            Stub::udp(RESOLVER, ALLOWED_TIMEOUT).resolve("brief1.allowed.test", Family::Ipv4).unwrap()[0];
+        wait_until("the lookup has expired", ALLOWED_TIMEOUT, || {
+            TcpStream::connect_timeout(&(server, 443).into(), DENIED_TIMEOUT)
+                .is_err_and(|it| it.kind() == ErrorKind::TimedOut)
+        });
+    });
+    let ui = Ui::start(&["--lab", lab.name()]);
+    let mut browser = Browser::start();
+    browser.open(&ui.url);
+    browser.wait_for("all('.edge.denied .stop').length");
+    browser.click(".edge.denied .stop");
+    browser.wait_for("all('#details .reason').length");
+    let details = browser.eval("texts('#details')").to_string();
+    assert!(details.contains("lookup of brief1.allowed.test has expired"), "{details}");
+    assert!(!details.contains("would now be allowed") && !details.contains("198.51.100.1"), "{details}");
 }

@@ -10,6 +10,8 @@
 mod announcing;
 mod changes;
 mod compose;
+mod explained;
+mod random_policies;
 mod reports;
 mod testbed;
 mod translation;

@@ -83,7 +83,7 @@ fn a_service_that_asks_for_something_taken_is_refused() {
     assert!(apply_text(&with_port("web", 8081)).stderr.contains("belongs to Service default/younger"));
     let mistyped = apply_text(&object(
         "typo",
-        &json!({"loadBalancerSourceRange": [], "ports": [{"port": 80, "targetport": 81}]}),
+        &json!({"externalTrafficPolicey": "Local", "ports": [{"port": 80, "targetport": 81}]}),
     ));
     assert_eq!(mistyped.stderr.matches("is not a key of a Service").count(), 2, "{mistyped:?}");
 }

@@ -180,7 +180,7 @@ impl Data {
             None => find(Arc::new(ClusterLog::read(&self.fleet, &query)?))
                 .context("the flow log no longer has these connections")?,
         };
-        EdgeExplanation::new(&log, &edge)
+        EdgeExplanation::new(&self.fleet, &log, &edge)
     }
 
     pub(super) fn nodes(&self) -> Result<Nodes> {

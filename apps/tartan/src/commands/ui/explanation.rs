@@ -3,12 +3,14 @@
 
 use anyhow::{Context, Result};
 use serde::Serialize;
-use tartan_api::explain::{Explain, Explanation, Party, Side, Verdict};
+use tartan_api::explain::{Explain, Explanation, LookupState, Party, Side, Verdict};
+use tartan_api::flows::PartyKind;
 use tartan_flows::filter::DNS_PORT;
 use tartan_flows::suggest::{Options, Policy, Suggester};
 use tartan_flows::{Edge, Preview};
 use tartan_model::ProtocolNumber;
 
+use crate::client::fleet::Fleet;
 use crate::commands::flows::{ClusterLog, CurrentPods};
 use crate::commands::policy::promote::CALICO_VERSION;
 use crate::commands::policy::suggest::objects_of;
@@ -22,7 +24,7 @@ pub(super) struct EdgeExplanation {
 }
 
 impl EdgeExplanation {
-    pub(super) fn new(log: &ClusterLog, edge: &Edge) -> Result<EdgeExplanation> {
+    pub(super) fn new(fleet: &Fleet, log: &ClusterLog, edge: &Edge) -> Result<EdgeExplanation> {
         let pods = CurrentPods::read(log)?;
         let mut preview = Preview::new(&pods.pods, &[edge]);
         preview.remove_stand_ins();
@@ -32,18 +34,37 @@ impl EdgeExplanation {
             .context("today's policies cannot be evaluated, because the pods no longer exist")?;
         let protocol = ProtocolNumber(key.protocol);
         let name = edge.destination.name.clone().filter(|_| key.server.port() != DNS_PORT);
-        let explanation = log.agent().explain(&Explain {
+        let mut asked = Explain {
             source: Party::Address(key.client),
-            destination: name.map_or(Party::Address(key.server.ip()), Party::Name),
+            destination: Party::Address(key.server.ip()),
             port: if protocol.has_ports() { key.server.port() } else { 0 },
             protocol,
             family: None,
             source_port: None,
             icmp: (!protocol.has_ports()).then(|| key.server.port().to_be_bytes().into()),
             http: None,
-        })?;
+        };
+        let mut explanation = log.agent().explain(&asked)?;
+        // Only the client's agent knows its DNS lookups.
+        if let Some(node) =
+            explanation.client_node.as_ref().filter(|_| edge.destination.kind == PartyKind::Outside)
+        {
+            let unknown =
+                || format!("the client's DNS lookups are unknown, because node {node} is not queried");
+            let (_, agent) = fleet.find(Some(node))?.with_context(unknown)?;
+            explanation = agent.explain(&asked)?;
+            // A client whose lookups were valid at the time will look the name up again.
+            let is_stale =
+                matches!(explanation.lookup, Some(LookupState::Expired | LookupState::NeverResolved));
+            if let Some(name) = name.filter(|_| is_stale && !edge.destination.is_lookup_expired) {
+                asked.destination = Party::Name(name);
+                explanation = agent.explain(&asked)?;
+            }
+        }
         let mut suggester = Suggester::new(&pods.cluster, Options::default());
         let side = explanation.direction.filter(|_| explanation.verdict == Verdict::Deny);
+        // No additional rule by name would allow an expired lookup.
+        let side = side.filter(|_| explanation.lookup != Some(LookupState::Expired));
         let policies = side.map(|side| allowing(&pods, &mut suggester, edge, side)).transpose()?.flatten();
         let policy = policies.map(|policies| {
             policies.iter().map(|it| it.to_yaml(CALICO_VERSION)).collect::<Vec<_>>().join("---\n")

@@ -250,7 +250,7 @@ impl ClusterBackend for KubeCluster {
                 .map(|it| it.address)
                 .collect(),
             reason: tartan_services::why_unserved(&catalog, &service, &own, family),
-            masqueraded_by: None,
+            entry: None,
             doubt: None,
         }))
     }

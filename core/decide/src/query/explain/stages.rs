@@ -30,6 +30,16 @@ pub(super) const STAGES: [Stage; 12] = [
     flow_cache,
 ];
 
+/// The stages that remain after the entry node of a Service.
+pub(super) const AFTER_ENTRY: [Stage; 5] = [find_path, endpoint_policy, obstacle, doubt, flow_cache];
+
+fn endpoint_policy(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
+    if trace.is_denied() {
+        return None;
+    }
+    request_policy(world, trace).or_else(|| policy_at(world, trace, Direction::Ingress)).map(Finding::Policy)
+}
+
 /// Follows a host port of this node to its pod.
 fn translate_destination(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
     let [from, to] = trace.ends();

@@ -20,6 +20,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
     let (mut before, mut after, mut hint) = (String::new(), Vec::new(), None);
     let (mut is_forwarder_denying, mut is_cached, mut masqueraded) = (false, false, None);
     let mut lookup = None;
+    let leaving = trace.egress_flow.as_ref().unwrap_or(flow);
     for finding in &trace.findings {
         match finding {
             Finding::Service { name, backends, port } => {
@@ -64,11 +65,12 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
         pod.map_or_else(|| end.to_string(), |pod| pod.name.to_string())
     };
     let cause =
-        || reason(world.evaluated_directions(flow).1, &policies, (&name(flow.client), &name(flow.server)));
+        || reason(world.evaluated_directions(flow).1, &policies, (&name(leaving.client), &name(flow.server)));
     after.insert(0, before + &trace.isolation().cloned().unwrap_or_else(cause));
     let calls = if is_forwarder_denying { Vec::new() } else { policies.allowed_requests.clone() };
     let layer = |step| if is_forwarder_denying { Layer::Kernel } else { enforcing_layer(world, flow, step) };
     let with_mismatch = |step: &compiler::Step| {
+        let flow = if step.direction == Direction::Egress { leaving } else { flow };
         let mismatch =
             || world.policy.engine().mismatch(&world.flow_at(step.direction, flow), step, &trace.names);
         // The rules of a forwarding node are not those of either end.
@@ -95,7 +97,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
         reason: after.join("; "),
         layer: decisive.map(layer).or((!calls.is_empty()).then_some(Layer::Proxy)),
         calls,
-        client_node: addresses::node_at(world, flow.client)
+        client_node: addresses::node_at(world, leaving.client)
             .and_then(|node| addresses::node_name(world, node))
             .cloned(),
         encrypted: is_encrypted,

@@ -53,6 +53,8 @@ pub(super) struct Trace {
     pub(super) flow: Flow,
     /// The connection as it was before its destination was translated.
     pub(super) pre_dnat: Option<Flow>,
+    /// The connection as the client's policies saw it, if a Service has translated it since.
+    pub(super) egress_flow: Option<Flow>,
     /// The names by which rules match the server.
     pub(super) names: Vec<DomainName>,
     /// The server's name and address in the answer. The address is set only if the flow has an assumed one.
@@ -68,6 +70,7 @@ impl Trace {
             from,
             flow: Flow::from_query(query, from, to),
             pre_dnat: None,
+            egress_flow: None,
             names: Vec::new(),
             name: None,
             shown_server: None,

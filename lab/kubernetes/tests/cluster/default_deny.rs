@@ -68,13 +68,15 @@ fn promoted_suggestions_keep_a_node_port_and_dns_working() {
     works(&pods[1].netns, service[0], 80);
     cluster.wait_for_name("guide", "idle", &service);
 
-    for name in ["default-deny", "absent"] {
+    let names = "--output=jsonpath={.items[*].metadata.name}";
+    let enforced = cluster.ok(&["get", "networkpolicies.networking.k8s.io", "--namespace=guide", names]);
+    for name in enforced.split_whitespace().chain(["absent"]) {
         let metadata = json!({"name": name, "namespace": "guide"});
         let staged = json!({"apiVersion": "projectcalico.org/v3", "kind": "StagedKubernetesNetworkPolicy",
             "metadata": metadata, "spec": {"stagedAction": "Delete"}});
         cluster.apply(&staged.to_string()).unwrap();
     }
     cluster.ok(&["tartan", "policy", "promote", "-n", "guide", "--force"]);
-    wait_until("the default deny is gone", WAIT_TIMEOUT, || ask(&pods[2].netns, service[0], 80).is_some());
+    wait_until("the policies are gone", WAIT_TIMEOUT, || ask(&pods[2].netns, service[0], 80).is_some());
     assert!(!cluster.ok(&["tartan", "status", "-o", "json"]).contains("ChangeIncomplete"));
 }

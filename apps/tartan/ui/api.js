@@ -23,7 +23,7 @@
  *   id: string, source: Workload, destination: Workload, protocol: string, port: number | null, addresses: string[],
  *   connections: number, bytes_sent: number, bytes_received: number, first: string, last: string,
  *   refused: number, unanswered: number, last_failure: string | null, failure: string | null,
- *   is_match: boolean, is_needed: boolean, is_removed: [boolean, boolean], routine: "dns" | "probe" | "hub" | null,
+ *   is_match: boolean, is_needed: boolean, is_removed: [boolean, boolean], routine: "dns" | "probe" | "hub" | null, ended: number | null,
  * }} Edge
  */
 
@@ -38,12 +38,14 @@
 
 /**
  * @typedef {{since: string, until: string, nodes: string[], lost_events: number, warnings: string[], missing: Record<string, string>}} LogCoverage
- * @typedef {{edges: Edge[], flows: Flow[], has_more_flows: boolean, reach: LogCoverage}} Traffic
+ * @typedef {{edges: Edge[], flows: Flow[], has_more_flows: boolean, reach: LogCoverage, timeline: Timeline | null}} Traffic
+ * @typedef {{time: number, objects: string[], more: number}} PolicyChange
+ * @typedef {{start: number, step: number, bars: number[], complete_since: number, changes: PolicyChange[], missing: string[]}} Timeline
  */
 
 /**
  * @typedef {{kind: string, namespace: string | null, name: string, index: number | null}} Rule
- * @typedef {{direction: string, verdict: string, rule: Rule, mismatch: string | null}} Step
+ * @typedef {{direction: string, verdict: string, rule: Rule, mismatch: string | null, closeness: number}} Step
  * @typedef {{verdict: "allow" | "deny", reason: string, direction: string | null, rule: Rule | null, steps: Step[], problem: string | null}} Explained
  * @typedef {{explanation: Explained, policy: string | null, warnings: string[]}} Explanation
  */

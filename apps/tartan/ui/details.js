@@ -1,9 +1,9 @@
 // The panel beside the map: the edges with a problem, the edges of a selection, or the explanation of one edge.
 
 import { html, placeholder } from "./dom.js";
-import { bytes, clock, counted, isStagedDenial, partyName, port, ruleName } from "./format.js";
+import { bytes, clock, counted, isCurrentDenial, isStagedDenial, partyName, port, ruleName, serverName } from "./format.js";
 
-/** @import { Edge, Explanation, Rule, Workload } from "./api.js" */
+/** @import { Edge, Explained, Explanation, Rule, Step, Workload } from "./api.js" */
 
 /** The most edges in a list. */
 const MAX_LISTED = 100;
@@ -36,20 +36,27 @@ function cause(edge) {
   return verdict === "denied" && policy ? [html("span", {}, `${side} denied by ${kind} ${policy}`)] : [verdictChip(verdict), policy && `by ${kind} ${policy}`];
 }
 
+/** @param {Edge} edge */
+function lastTime({ ended, failure, last, last_failure: lastFailure }) {
+  if (ended !== null) return `ended ${clock(ended)}`;
+  return failure ? `last failed ${clock(lastFailure ?? last)}` : `last seen ${clock(last)}`;
+}
+
 /** Sets labels and names apart, and keeps each on one line. @param {string} text */
 const withCode = (text) => text.split(/([^\s,;]+[=/][^\s,;]+)/).map((part, index) => (index % 2 ? html("code", {}, part) : part));
 
 /** @param {Edge[]} edges */
 function edgeList(edges) {
   const sorted = edges.toSorted(
-    (one, other) => Number(other.failure !== null) - Number(one.failure !== null) || other.verdict.localeCompare(one.verdict) || other.connections - one.connections || one.id.localeCompare(other.id),
+    (one, other) => Number(other.failure !== null) - Number(one.failure !== null) || Number(isCurrentDenial(other)) - Number(isCurrentDenial(one))
+      || other.verdict.localeCompare(one.verdict) || other.connections - one.connections || one.id.localeCompare(other.id),
   );
   const item = (/** @type {Edge} */ edge) =>
     html(
       "button",
-      { type: "button", class: "item", "data-key": edge.id, "data-select": `edge:${edge.id}` },
-      html("span", { class: "ends" }, html("span", {}, partyName(edge.source)), html("span", {}, `→ ${partyName(edge.destination)}`)),
-      html("span", { class: "facts" }, `${port(edge.port, edge.protocol)} · ${amount(edge)} · last ${edge.failure ? "failed" : "seen"} ${clock((edge.failure && edge.last_failure) ?? edge.last)}`),
+      { type: "button", class: edge.ended ? "item ended" : "item", "data-key": edge.id, "data-select": `edge:${edge.id}` },
+      html("span", { class: "ends" }, html("span", {}, partyName(edge.source)), html("span", {}, `→ ${serverName(edge)}`)),
+      html("span", { class: "facts" }, `${port(edge.port, edge.protocol)} · ${amount(edge)} · ${lastTime(edge)}`),
       html("span", { class: "facts" }, ...cause(edge), html("span", { class: "why" }, "Why?")),
     );
   const rest = edges.length - MAX_LISTED;
@@ -60,8 +67,9 @@ function edgeList(edges) {
 export function overview(edges) {
   const kinds = [
     { word: "failing", title: "Failing connections", listed: edges.filter((edge) => edge.failure !== null) },
-    { word: "denied", title: "Denied traffic", listed: edges.filter((edge) => edge.verdict === "denied") },
+    { word: "denied", title: "Denied traffic", listed: edges.filter(isCurrentDenial) },
     { word: "staged", title: "Staged policies would deny", listed: edges.filter(isStagedDenial) },
+    { word: "ended", title: "Denials that have ended", listed: edges.filter((edge) => edge.ended !== null) },
   ].filter(({ listed }) => listed.length > 0);
   return [
     heading(kinds.map(({ word, listed }) => `${listed.length} ${word}`).join(" · ") || "No failures or denials", false),
@@ -85,14 +93,14 @@ export function explanation(edge, answer) {
   const isCurrent = answer === null || (rule !== undefined && (rule && policyName(rule)) === edge.policy);
   const traffic = isDenied ? "" : `, ${bytes(edge.bytes_sent)} sent, ${bytes(edge.bytes_received)} received`;
   return [
-    heading(isDenied ? "Why is this denied?" : edge.failure ? "Why is this failing?" : "Why is this allowed?", true),
+    heading(isDenied ? `Why ${edge.ended ? "was" : "is"} this denied?` : edge.failure ? "Why is this failing?" : "Why is this allowed?", true),
     html(
       "dl",
       {},
       ...fact("From", ...end(edge.source)),
       ...fact("To", ...end(edge.destination)),
       ...fact("Port", port(edge.port, edge.protocol)),
-      ...fact("Seen", `${amount(edge)}${traffic}, from ${clock(edge.first)} to ${clock(edge.last)}`),
+      ...fact("Seen", `${amount(edge)}${traffic}, from ${clock(edge.first)} to ${clock(edge.ended ?? edge.last)}`),
       ...(edge.failure ? fact("Failure", html("span", { class: "failure" }, edge.failure)) : []),
       ...(isStagedDenial(edge) ? fact("Staged", "staged policies would deny this") : []),
       // The explanation names today's rule. The recorded one matters if that is missing or differs.
@@ -107,28 +115,35 @@ export function explanation(edge, answer) {
 /** @param {Rule} rule */
 const policyName = ({ namespace, name }) => (namespace === null ? name : `${namespace}/${name}`);
 
-/** @param {Edge} edge @param {Explanation} answer */
-function evaluation(edge, { explanation: { verdict, reason, steps, problem }, policy, warnings }) {
-  const hasChanged = (verdict === "deny") !== (edge.verdict === "denied");
+/** @param {Step} step */
+function stepText({ direction, verdict, rule, mismatch }) {
   /** @type {Record<string, string>} */
   const outcomes = { allow: "allows it", deny: "denies it", pass: "passes it to the next tier", log: "logs it", none: "does not match" };
+  if (!mismatch) return [`${rule.kind} ${policyName(rule)}, ${direction} rule ${rule.index}, ${outcomes[verdict] ?? verdict}.`];
+  return [...withCode(`${rule.kind} ${policyName(rule)} (${direction}[${rule.index}]) ${mismatch.replace(/^wants/, "requires").replace("; ", ", but ")}`), "."];
+}
+
+/** Returns the rule that comes closest to allowing a denied connection. @param {Explained} explained */
+function nearestMiss({ verdict, direction, steps }) {
+  const misses = steps.filter((step) => verdict === "deny" && step.direction === direction && step.closeness > 0);
+  return misses.sort((one, other) => other.closeness - one.closeness)[0];
+}
+
+/** @param {Edge} edge @param {Explanation} answer */
+function evaluation(edge, { explanation, policy, warnings }) {
+  const { verdict, reason, steps, problem } = explanation;
+  const hasChanged = (verdict === "deny") !== (edge.verdict === "denied");
+  const nearest = nearestMiss(explanation);
   // A label can grant a client access. One that identifies a workload must not be given to another.
-  const grantsAccess = (/** @type {string} */ wanted) => wanted.includes("=") && !IDENTIFYING_LABEL.test(wanted);
-  const hasMismatch = steps.some(({ direction, mismatch }) => direction === "ingress" && grantsAccess(mismatch?.split("; ")[0] ?? ""));
-  const rules = steps.filter((step) => step.rule.index !== null).map(({ direction, verdict, rule, mismatch }) =>
-    html(
-      "li",
-      {},
-      mismatch
-        ? html("span", { class: "mismatch" }, ...withCode(`${rule.kind} ${policyName(rule)} (${direction}[${rule.index}]) ${mismatch.replace(/^wants/, "requires").replace("; ", ", but ")}`), ".")
-        : `${rule.kind} ${policyName(rule)}, ${direction} rule ${rule.index}, ${outcomes[verdict] ?? verdict}.`,
-    ),
-  );
+  const wanted = nearest?.mismatch?.split("; ")[0] ?? "";
+  const hasMismatch = nearest?.direction === "ingress" && wanted.includes("=") && !IDENTIFYING_LABEL.test(wanted);
+  const others = steps.filter((step) => step.rule.index !== null && step !== nearest).map((step) => html("li", {}, ...stepText(step)));
   return [
-    hasChanged && html("p", { class: "notice" }, `Pods or policies have changed: this connection would now be ${verdict === "deny" ? "denied" : "allowed"}.`),
+    hasChanged && html("p", { class: "notice" }, `With the current pods and policies, a new connection would now be ${verdict === "deny" ? "denied" : "allowed"}.`),
     html("h3", {}, "Explanation"),
-    rules.length > 0 && html("ul", {}, ...rules),
+    nearest && html("p", { class: "mismatch" }, html("strong", {}, "Nearest miss: "), ...stepText(nearest)),
     html("p", { class: "reason" }, `${reason}.`),
+    others.length > 0 && html("details", {}, html("summary", {}, `${counted(others.length, nearest ? "other rule" : "rule")} checked`), html("ul", {}, ...others)),
     problem && html("p", { class: "notice" }, problem),
     policy !== null && html("h3", {}, "To allow it", html("button", { type: "button", class: "link", "data-copy": policy }, "Copy policy")),
     policy !== null && html("p", {}, "The denial may be intended. If it is not:"),

@@ -12,7 +12,7 @@ export function bytes(count) {
   return power === 0 ? `${count} B` : `${(count / 1000 ** power).toFixed(1)} ${" kMGT"[power]}B`;
 }
 
-/** Returns the local time of day, with the date unless that is today. @param {string} time */
+/** Returns the local time of day, with the date unless that is today. @param {string | number} time */
 export function clock(time) {
   const date = new Date(time);
   const day = date.toDateString() === new Date().toDateString() ? "" : `${date.toLocaleDateString("sv")} `;
@@ -29,9 +29,18 @@ export function partyName(party) {
   return party.kind === "outside" ? party.name ?? "outside" : "unknown pod";
 }
 
+/** Names an edge's server. One outside that has no DNS name gets its address. @param {Edge} edge */
+export function serverName({ destination, addresses: [first, ...others] }) {
+  if (destination.kind !== "outside" || destination.name || !first) return partyName(destination);
+  return others.length > 0 ? `${first} and others` : first;
+}
+
+/** @param {Edge} edge */
+export const isCurrentDenial = (edge) => edge.verdict === "denied" && edge.ended === null;
+
 /** @param {Edge} edge */
 export const edgeName = (edge) =>
-  `${partyName(edge.source)} to ${partyName(edge.destination)}, ${port(edge.port, edge.protocol)}, ${edge.failure ?? edge.verdict}`;
+  `${partyName(edge.source)} to ${serverName(edge)}, ${port(edge.port, edge.protocol)}, ${edge.failure ?? edge.verdict}${edge.ended ? ` until ${clock(edge.ended)}` : ""}`;
 
 /** Returns true if staged policies would deny traffic that works today. @param {Edge} edge */
 export const isStagedDenial = (edge) => edge.is_needed && edge.staged_verdict === "denied";

@@ -1,6 +1,6 @@
 // Turns edges into the boxes, groups and links of the map.
 
-import { counted, partyName, port } from "./format.js";
+import { counted, isCurrentDenial, partyName, port } from "./format.js";
 
 /** @import { Edge } from "./api.js" */
 
@@ -42,7 +42,9 @@ function identify(edge, isClient) {
   // Separate groups for clients and servers keep the traffic flowing from left to right.
   const role = isClient ? "clients" : "servers";
   if (kind === "node") return place(`node ${role}`, `Node ${role}`, node ?? "");
-  if (kind === "outside") return place(`outside ${role}`, `External ${role}`, dnsName ?? "outside");
+  // Visitors share one box, because their addresses keep changing.
+  const address = !isClient && edge.addresses.length === 1 ? edge.addresses[0] : null;
+  if (kind === "outside") return place(`outside ${role}`, `External ${role}`, dnsName ?? address ?? "outside");
   return place(`unknown ${role}`, `Unknown ${role}`, "unknown pods");
 }
 
@@ -120,14 +122,14 @@ export const servedBy = (box) =>
 /** Returns the number of edges that a group's own policies deny. @param {Box} box */
 export function deniedBy(box) {
   const denying = (/** @type {Edge} */ edge) => identify(edge, edge.direction === "egress");
-  return box.edges.filter((edge) => edge.verdict === "denied" && denying(edge).group === box.group).length;
+  return box.edges.filter((edge) => isCurrentDenial(edge) && denying(edge).group === box.group).length;
 }
 
 /** Returns the second line of a box: its denials, its size, or the ports that it serves. @param {Box} box */
 export function subtitle(box) {
   const failing = servedBy(box).find((edge) => edge.failure !== null);
   if (failing) return `${failing.port ?? failing.protocol} ${failing.failure?.startsWith("refused") ? "refused" : "no answer"}`;
-  const denied = box.isCollapsed ? box.edges.filter((edge) => edge.verdict === "denied").length : 0;
+  const denied = box.isCollapsed ? box.edges.filter(isCurrentDenial).length : 0;
   if (denied > 0) return deniedBy(box) > 0 ? `blocks ${counted(deniedBy(box), "flow")}` : `${counted(denied, "flow")} blocked`;
   if (box.isCollapsed) return box.namespace === null ? [...box.members].join(", ") : counted(box.members.size, "workload");
   const ports = [...new Set(servedBy(box).map((edge) => port(edge.port, edge.protocol)))];

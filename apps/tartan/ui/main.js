@@ -5,11 +5,12 @@ import { explanation, overview, selection } from "./details.js";
 import { byId, html, placeholder, update } from "./dom.js";
 import { NO_FILTERS, hasFilters, periodOf, queryOf, readFilters, selectEdges, writeFilters } from "./filters.js";
 import { belongsTo, flowTable } from "./flows.js";
-import { clock, counted, partyName } from "./format.js";
+import { clock, counted, partyName, serverName } from "./format.js";
 import { focusedWorkload } from "./graph.js";
 import { TrafficMap } from "./map.js";
 import { nodeCards } from "./nodes.js";
 import { Poller } from "./poller.js";
+import { timeline } from "./timeline.js";
 
 /** @import { Edge, Traffic } from "./api.js" */
 /** @import { Filters } from "./filters.js" */
@@ -153,10 +154,11 @@ function renderTraffic(data) {
   const reporting = `${nodes.length} of ${counted(nodes.length + Object.keys(missing).length, "node")} reporting`;
   update(byId("reach"), `Since ${clock(since)} local time · ${reporting} · ${lost ? counted(lost, "event") : "no events"} lost`);
   const edge = selectedEdge();
-  update(byId("details"), ...(edge ? explanation(edge, explained.error ?? explained.data) : edgeLists(edges)));
+  const [heading, ...panel] = edge ? explanation(edge, explained.error ?? explained.data) : edgeLists(edges);
+  update(byId("details"), heading, !edge && timeline(data.timeline), ...panel);
   const flows = data.flows.filter((flow) => !edge || belongsTo(flow, edge));
   const newest = data.has_more_flows ? `The newest ${flows.length} that match the filters` : "";
-  update(byId("flows-note"), edge ? `Only ${partyName(edge.source)} → ${partyName(edge.destination)}` : newest);
+  update(byId("flows-note"), edge ? `Only ${partyName(edge.source)} → ${serverName(edge)}` : newest);
   const none = () => (edge ? placeholder("No single connections to show", "Older connections are kept only as sums.") : empty());
   update(byId("flows"), flows.length > 0 ? flowTable(flows, data.edges) : none());
 }

@@ -1,11 +1,11 @@
 // Draws the map: namespaces as frames, workloads as boxes, and their traffic as arrows.
 
 import { html, svg, update } from "./dom.js";
-import { edgeName, isStagedDenial } from "./format.js";
+import { edgeName, isCurrentDenial, isStagedDenial } from "./format.js";
 import { buildGraph, deniedBy, isDeniedAtSource, isFailing, needsCollapsing, servedBy, subtitle } from "./graph.js";
 import { Layout } from "./layout.js";
 import { cornerOf, route } from "./routes.js";
-import { columnsFor, fittingZoom, sizesFor } from "./sizes.js";
+import { columnsFor, fitsHeight, fittingZoom, rowPitchFor, sizesFor } from "./sizes.js";
 
 /** @import { Edge } from "./api.js" */
 /** @import { Box, Graph, Link } from "./graph.js" */
@@ -55,7 +55,9 @@ export class TrafficMap {
   /** The room in the window. Links within the last column need some on its right. */
   get #room() {
     const top = this.#element.getBoundingClientRect().top + scrollY;
-    return { width: this.#element.offsetWidth - 12, height: innerHeight - top - FOOTER_HEIGHT };
+    // In a narrow window, the user scrolls down to the map.
+    const above = top > innerHeight / 2 ? FOOTER_HEIGHT : top;
+    return { width: this.#element.offsetWidth - 12, height: innerHeight - above - FOOTER_HEIGHT };
   }
 
   /** Multiplies the zoom by a factor. Null fits the map to the window. @param {number | null} factor */
@@ -87,15 +89,23 @@ export class TrafficMap {
     const sizes = sizesFor([...this.graph.boxes.values()]);
     // Boxes keep their size, and so their place, unless a new name needs more room.
     if (!this.#layout || sizes.minPitch > this.#sizes.minPitch) this.#sizes = sizes;
-    this.#layout ??= new Layout(this.graph, columnsFor(this.graph.boxes.size, sizes, this.#room));
+    const arrange = () => new Layout(this.graph, columnsFor(this.graph.boxes.size, sizes, this.#room));
+    this.#layout ??= arrange();
+    const rows = this.#layout.rows;
     this.#layout.extend(this.graph);
+    // Boxes move only if the map has outgrown the window, and moving them helps.
+    if (this.#layout.rows > rows && !fitsHeight(this.#layout.rows, this.#sizes, this.#room)) {
+      const fresh = arrange();
+      if (fresh.rows < this.#layout.rows) this.#layout = fresh;
+    }
     this.#selected = selected;
     this.#draw(this.#layout);
   }
 
   /** @param {Layout} layout @returns {Metrics} */
   #measure(layout) {
-    const { minPitch, maxPitch, gap, rowPitch, height, top } = this.#sizes;
+    const { minPitch, maxPitch, gap, height, top } = this.#sizes;
+    const rowPitch = rowPitchFor(layout.rows, this.#sizes, this.#room);
     const available = this.#room.width;
     const columnPitch = Math.max(minPitch, Math.min(maxPitch, Math.floor(available / layout.columns)));
     const width = Math.round(columnPitch - (gap * columnPitch) / minPitch);
@@ -110,7 +120,7 @@ export class TrafficMap {
     const cells = new Map([...layout.cells].filter(([id]) => this.graph.boxes.has(id)));
     const framed = [...new Map(boxes.filter((box) => !box.isCollapsed).map((box) => [box.group, box])).values()];
     const titles = framed.flatMap((box) => layout.areas.get(box.group) ?? []);
-    const routes = route(this.graph.links.toSorted((one, other) => Number(hasProblem(other)) - Number(hasProblem(one))), cells, titles, metrics);
+    const routes = route(this.graph.links.toSorted((one, other) => urgency(other) - urgency(one)), cells, titles, metrics);
     const emphasized = new Set(routes.filter((route) => this.#isEmphasized(route)));
     const related = new Set([...emphasized].flatMap(({ link }) => [link.from, link.to]));
     const width = metrics.left + layout.columns * metrics.columnPitch - (metrics.columnPitch - metrics.width) / 2;
@@ -120,7 +130,7 @@ export class TrafficMap {
     const lineWidth = (/** @type {Link} */ link) => LINE.min + (LINE.max - LINE.min) * Math.sqrt(bytesOf(link) / busiest);
     const lines = routes.toReversed().map((route) => drawLink(route, emphasized.has(route), lineWidth(route.link)));
     this.#zoom = this.#chosenZoom ?? fittingZoom({ width, height }, this.#room);
-    this.#element.style.maxHeight = this.#chosenZoom === null ? "" : `${this.#room.height + 12}px`;
+    this.#element.style.maxHeight = `${this.#room.height + 12}px`;
     const style = `width:${Math.floor(width)}px;height:${height}px;zoom:${this.#zoom.toFixed(3)};--name-size:${this.#sizes.fontSize}px`;
     update(
       this.#element,
@@ -128,7 +138,7 @@ export class TrafficMap {
         "div",
         { class: classes.filter(Boolean).join(" "), style },
         html("div", {}, ...framed.map((box) => drawFrame(box, layout, metrics))),
-        svg("svg", { width: Math.floor(width), height }, svg("defs", {}, ...["allowed", "denied", "failing", "staged", "emphasized"].map(drawArrowhead)), svg("g", {}, ...lines)),
+        svg("svg", { width: Math.floor(width), height }, svg("defs", {}, ...["allowed", "denied", "ended", "failing", "staged", "emphasized"].map(drawArrowhead)), svg("g", {}, ...lines)),
         html("div", {}, ...boxes.map((box) => drawBox(box, layout, metrics, related.has(box.id) || this.#selected === `box:${box.id}`))),
       ),
     );
@@ -154,10 +164,14 @@ const drawArrowhead = (kind) =>
 const bytesOf = (link) => link.edges.reduce((sum, edge) => sum + edge.bytes_sent + edge.bytes_received, 0);
 
 /** @param {Link} link */
-const problemOf = (link) => (link.isDenied ? "denied" : isFailing(link) ? "failing" : link.edges.some(isStagedDenial) ? "staged" : null);
+function problemOf(link) {
+  if (link.isDenied) return link.edges.some(isCurrentDenial) ? "denied" : "ended";
+  if (isFailing(link)) return "failing";
+  return link.edges.some(isStagedDenial) ? "staged" : null;
+}
 
-/** @param {Link} link */
-const hasProblem = (link) => problemOf(link) !== null;
+/** More urgent links get their sign first, and are drawn on top. @param {Link} link */
+const urgency = (link) => [null, "ended", "staged", "failing", "denied"].indexOf(problemOf(link));
 
 /** @param {Route} route @param {boolean} isEmphasized @param {number} width */
 function drawLink({ link, path, stop }, isEmphasized, width) {
@@ -166,7 +180,7 @@ function drawLink({ link, path, stop }, isEmphasized, width) {
   const name = link.edges.slice(0, 5).map(edgeName).join("\n") + (link.edges.length > 5 ? "\n…" : "");
   const problem = problemOf(link);
   const endsInSign = stop !== null && !(link.isDenied && isDeniedAtSource(link));
-  const classes = ["edge", link.isDenied ? "denied" : "allowed", link.isDenied ? null : problem ?? "working", isEmphasized && "emphasized"];
+  const classes = ["edge", !link.isDenied && "allowed", problem ?? "working", isEmphasized && "emphasized"];
   const head = `url(#arrow-${problem ?? (isEmphasized ? "emphasized" : "allowed")})`;
   const sign = link.isDenied ? "M-3,-3 L3,3 M-3,3 L3,-3" : "M0,-4 L0,1 M0,4 L0,4.1";
   return svg(
@@ -208,7 +222,7 @@ function drawBox(box, layout, metrics, isRelated) {
   const cell = layout.cells.get(box.id);
   if (!cell) return null;
   const { x, y } = cornerOf(cell, metrics);
-  const denied = box.edges.filter((edge) => edge.verdict === "denied").length;
+  const denied = box.edges.filter(isCurrentDenial).length;
   const opens = box.isCollapsed && box.namespace !== null;
   const isDown = servedBy(box).some((edge) => edge.failure !== null);
   const classes = ["box", box.isCollapsed && "collapsed", isRelated && "related", denied > 0 && "has-denials", deniedBy(box) > 0 && "denies", isDown && "failing"];

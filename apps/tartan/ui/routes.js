@@ -18,6 +18,10 @@ const ARROW = 7;
 const TRACK = 5;
 /** The diameter of the sign on a denied link. */
 const SIGN = 17;
+/** The height of the bends of a line in a fan. */
+const MAX_RADIUS = 24;
+/** With this many links from one box to the next column, each gets a vertical track of its own. */
+const MIN_FAN = 5;
 
 /** @param {Cell} cell @param {Metrics} metrics */
 export const cornerOf = ({ column, row }, metrics) => ({
@@ -25,8 +29,15 @@ export const cornerOf = ({ column, row }, metrics) => ({
   y: metrics.top + row * metrics.rowPitch,
 });
 
-/** Continues a path with an S-curve. @param {number} x1 @param {number} y1 @param {number} x2 @param {number} y2 */
-const curve = (x1, y1, x2, y2) => `C${(x1 + x2) / 2},${y1} ${(x1 + x2) / 2},${y2} ${x2},${y2}`;
+/**
+ * Continues a path with an S-curve. With `bend`, it runs vertically at that fraction of its width.
+ * @param {number} x1 @param {number} y1 @param {number} x2 @param {number} y2 @param {number | null} [bend]
+ */
+function curve(x1, y1, x2, y2, bend = null) {
+  const x = x1 + (x2 - x1) * (bend ?? 0.5);
+  const radius = Math.sign(y2 - y1) * Math.min(Math.abs(y2 - y1) / 2, MAX_RADIUS);
+  return bend === null ? `C${x},${y1} ${x},${y2} ${x2},${y2}` : `Q${x},${y1} ${x},${y1 + radius} V${y2 - radius} Q${x},${y2} ${x2},${y2}`;
+}
 
 /**
  * @param {Link[]} links
@@ -92,7 +103,12 @@ export function route(links, cells, titles, metrics) {
       return { link, path: `M${x1},${y1} C${bulge},${y1} ${bulge},${y2} ${x2},${y2}`, stop };
     }
     if (Math.abs(end.cell.column - start.cell.column) === 1) {
-      return { link, path: `M${x1},${y1} ${curve(x1, y1, x2, y2)}`, stop };
+      const fan = ways.filter((way) => way.link.from === link.from && way.end.cell.column === end.cell.column);
+      const sameSide = fan.filter((way) => way.end.y > way.start.y === y2 > y1);
+      // The farthest link turns first, so that no two cross.
+      const farther = sameSide.filter((way) => (way.end.y - y2) * (y2 - y1) > 0).length;
+      const bend = fan.length < MIN_FAN ? null : 0.2 + (0.7 * (farther + 0.5)) / sameSide.length;
+      return { link, path: `M${x1},${y1} ${curve(x1, y1, x2, y2, bend)}`, stop };
     }
     const y = chooseHeight(start.cell, end.cell);
     const [left, right] = [x1 + direction * gap, edgeOf(end) - direction * gap];

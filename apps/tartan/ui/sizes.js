@@ -12,6 +12,7 @@
 const FRAMED = { minPitch: 150, maxPitch: 280, gap: 52, rowPitch: 90, height: 56, top: 52, fontSize: 13 };
 const COMPACT = { minPitch: 136, maxPitch: 240, gap: 44, rowPitch: 70, height: 54, top: 52, fontSize: 12 };
 const COLLAPSED = { minPitch: 136, maxPitch: 220, gap: 25, rowPitch: 66, height: 54, top: 8, fontSize: 12 };
+const MIN_ROW_GAP = 14;
 const MAX_ROOMY_BOXES = 24;
 /** A box's horizontal padding and borders. */
 const PADDING = 20;
@@ -46,6 +47,13 @@ export function columnsFor(count, { minPitch, rowPitch, top }, room) {
   const best = [1, 2, 3].reduce((best, more) => (zoom(fitting + more) > zoom(best) ? fitting + more : best), fitting);
   return zoom(best) >= MIN_FITTING_ZOOM ? best : fitting;
 }
+
+/** Returns the distance between rows, which shrinks before the text does. @param {number} rows @param {Sizes} sizes @param {Room} room */
+export const rowPitchFor = (rows, { rowPitch, height, top }, room) =>
+  Math.min(rowPitch, Math.max(height + MIN_ROW_GAP, Math.floor((room.height - top) / rows)));
+
+/** Returns true if this many rows fit the window at full size. @param {number} rows @param {Sizes} sizes @param {Room} room */
+export const fitsHeight = (rows, sizes, room) => sizes.top + rows * rowPitchFor(rows, sizes, room) <= room.height;
 
 /** Returns the zoom with which a drawing fits. @param {Room} drawing @param {Room} room */
 export function fittingZoom(drawing, room) {

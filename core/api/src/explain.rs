@@ -101,6 +101,9 @@ pub struct Explanation {
     /// The client's node, if the client is a pod or a node.
     #[serde(default)]
     pub client_node: Option<NodeName>,
+    /// Set if the server is a port of another node. Only that node knows whether one of its pods has published the port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_node: Option<NodeName>,
     /// True if the packets are encrypted: a copy of `sealed`, under the name that table output uses.
     #[serde(default)]
     pub encrypted: bool,
@@ -230,6 +233,9 @@ pub struct Step {
     /// The reason why the rule does not match, such as `wants app=client; pod c has app=clinet`.
     #[serde(default)]
     pub mismatch: Option<String>,
+    /// Ranks the rules that do not match. The rule with the highest value comes closest to allowing the connection.
+    #[serde(default)]
+    pub closeness: u8,
 }
 
 impl From<&Source> for SourceLocation {

@@ -46,6 +46,9 @@ pub struct FlowQuery {
     pub limit: usize,
     /// Also requests [`FlowReport::sums`], the totals per workload pair and port.
     pub with_sums: bool,
+    /// Also requests [`FlowReport::timeline`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub with_timeline: bool,
 }
 
 impl FlowQuery {
@@ -135,6 +138,29 @@ pub struct FlowReport {
     pub trusted_resolvers: BTreeSet<IpAddr>,
     /// The totals of all connections in the period, grouped by workload pair and port.
     pub sums: Vec<Sum>,
+    /// Older agents send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<Timeline>,
+}
+
+/// When a node denied the selected connections, and when its policies changed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timeline {
+    /// The time from which the denials are complete.
+    pub since: u64,
+    /// The times of the first and the last denied packet, rounded down to seconds, and the number of such connections.
+    pub denials: Vec<([u64; 2], u64)>,
+    pub changes: Vec<PolicyChange>,
+}
+
+/// Changes of policy objects that a node received at about the same time.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyChange {
+    pub time: u64,
+    /// The first changes, such as `NetworkPolicy shop/web deleted`.
+    pub objects: Vec<String>,
+    /// The number of changes that `objects` omits.
+    pub more: u64,
 }
 
 /// The time span that a [`FlowReport`] covers, and the data that is missing from it.
@@ -358,6 +384,9 @@ pub struct Sum {
     /// True if the clients connected to another address, such as a Service or a published port.
     #[serde(default)]
     pub is_translated: bool,
+    /// A sample of those addresses.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub frontends: BTreeSet<SocketAddr>,
     /// A known fault that explains why the connections fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
@@ -413,6 +442,18 @@ pub struct EvaluationQuery {
     /// For each connection, the names by which its client has looked up the server.
     #[serde(default)]
     pub names: Vec<Vec<DomainName>>,
+    /// For each connection, where its destination was translated.
+    #[serde(default)]
+    pub entrances: Vec<Option<Entrance>>,
+}
+
+/// The node, and the address of a Service or a published port, through which a client has reached a pod.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Entrance {
+    pub node: String,
+    pub frontend: SocketAddr,
+    /// True if the pod was on another node.
+    pub is_passed_on: bool,
 }
 
 /// An assumed pod at an unused address. It stands for a workload that has no suitable pod now, such as a finished job.
@@ -428,6 +469,12 @@ pub struct StandIn {
 pub struct Evaluation {
     /// One decision for each connection.
     pub decisions: Vec<Decision>,
+    /// The positions of the connections that one of Tartan's Services would send to an endpoint.
+    #[serde(default)]
+    pub served: BTreeSet<usize>,
+    /// True if policies can also apply to the nodes themselves.
+    #[serde(default)]
+    pub has_host_endpoints: bool,
     /// All rules whose matches can appear in the flow log.
     pub rules: Vec<DirectedRule>,
 }

@@ -50,6 +50,9 @@ pub struct VerdictChange {
     pub protocol: String,
     /// The servers' ports, such as `80` or `1-79`. Empty if the protocol has no ports.
     pub ports: Vec<String>,
+    /// Set if the change applies only to some source ports, of which this is the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_port: Option<u16>,
     /// The current verdict.
     pub before: Verdict,
     /// The verdict after the change.

@@ -1,5 +1,6 @@
 //! Looks up which node, pod or network an IP address belongs to.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -110,15 +111,13 @@ pub(crate) fn is_own_address(world: &World, address: IpAddr) -> bool {
 
 /// Returns the source address that a node uses to connect to a pod. Returns `None` if `pod` is in no block, or if the node has no
 /// address for that.
-pub(crate) fn pod_source(world: &World, node: &NodeName, pod: IpAddr) -> Option<IpAddr> {
+pub(crate) fn pod_source(world: &World, client: &Node, pod: IpAddr) -> Option<IpAddr> {
     let (name, block, owner) = world.ipam.block_containing(pod)?;
     let (network, family) = (world.networks.get(name)?, Family::of(pod));
-    let mut nodes = world.peers.with_local(&world.local);
-    let client = nodes.find(|other| other.name == *node)?;
-    let server = world.peers.with_local(&world.local).find(|other| other.id == *owner);
+    let server = node(world, *owner);
     let is_direct =
-        server.is_some_and(|server| paths::is_direct_between(world, network, (&client, &server), block));
-    let of_uplink = paths::uplink_source(network, &client, family).filter(|_| is_direct);
+        server.is_some_and(|server| paths::is_direct_between(world, network, (client, &server), block));
+    let of_uplink = paths::uplink_source(network, client, family).filter(|_| is_direct);
     of_uplink.or_else(|| world.ipam.source_of(&client.id, name, family))
 }
 
@@ -144,6 +143,22 @@ pub(crate) fn pod_at(world: &World, address: IpAddr) -> Option<PodAt<'_>> {
         };
         Some(PodAt { node, key, name })
     })
+}
+
+/// Returns this node or a peer.
+pub(crate) fn node(world: &World, id: NodeId) -> Option<Cow<'_, Node>> {
+    if id == world.local.id() {
+        world.local.node().map(Cow::Owned)
+    } else {
+        world.peers.get(&id).map(Cow::Borrowed)
+    }
+}
+
+pub(crate) fn node_named(world: &World, name: &str) -> Option<Node> {
+    if world.local.name().as_str() == name {
+        return world.local.node();
+    }
+    world.peers.iter().find(|node| node.name.as_str() == name).cloned()
 }
 
 /// Returns the name of this node or of a peer.

@@ -2,11 +2,11 @@
 
 pub(crate) mod check;
 pub(crate) mod denials;
+pub(crate) mod evaluation;
 pub(crate) mod explain;
 pub(crate) mod fast_path;
 pub(crate) mod flows;
 pub(crate) mod forecast;
-pub(crate) mod forwarding;
 pub(crate) mod outages;
 pub(crate) mod policies;
 mod pool_paths;

@@ -79,6 +79,7 @@ impl Collected {
             .entry((parties, decision, (protocol, port), crossing, row.outcome, flags))
             .or_insert(Sum {
                 other_names: [].into(),
+                frontends: [].into(),
                 parties,
                 decision,
                 crossing,

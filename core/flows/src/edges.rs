@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use tartan_api::explain::Verdict;
+use tartan_api::explain::{Side, Verdict};
 use tartan_api::flows::{
-    ConnectionKey, Crossing, Decision, DirectedRule, FlowReport, Outcome, Party, PartyKind, Sum, Totals,
+    ConnectionKey, Crossing, Decision, DirectedRule, Entrance, FlowReport, Outcome, Party, PartyKind, Sum,
+    Totals,
 };
 use tartan_model::{DomainName, ProtocolNumber};
 
@@ -40,6 +41,12 @@ pub struct Edge {
     pub crosses_nodes: bool,
     /// True if a client connected through a Service or a published port.
     pub is_translated: bool,
+    /// Where the destination was translated. `None` stands for the connections without a known translation.
+    pub entrances: BTreeSet<Option<Entrance>>,
+    /// True if the client is a node that only passed on other clients' connections to a Service.
+    pub is_second_leg: bool,
+    /// The last time at which a connection began or a packet was denied.
+    pub last_attempt: u64,
     /// True if all connections are probes of `tartan explain`, or if conntrack has probably swapped their ends.
     pub is_incidental: bool,
     pub totals: Totals,
@@ -73,6 +80,9 @@ impl Edge {
             is_answered: false,
             crosses_nodes: false,
             is_translated: false,
+            entrances: BTreeSet::new(),
+            is_second_leg: false,
+            last_attempt: 0,
             is_incidental: false,
             totals: Totals::default(),
             failures: Failures::default(),
@@ -163,7 +173,8 @@ struct Accumulator {
 }
 
 impl Accumulator {
-    fn add(&mut self, sum: &Sum, decision: &Decision, now_ms: u64) {
+    fn add(&mut self, sum: &Sum, decision: &Decision, report: &FlowReport) {
+        let now_ms = report.coverage.now;
         let Accumulator { edge, by_crossing, newest } = self;
         // An open connection's last time is just the time of its node's report. Treat these times as equal, so that the later
         // start decides.
@@ -177,6 +188,23 @@ impl Accumulator {
         edge.has_more_addresses |= sum.addresses.len() >= MAX_ADDRESSES;
         edge.is_answered |= sum.is_answered;
         edge.is_translated |= sum.is_translated;
+        let entrance = |frontend: &_| {
+            Some(Entrance {
+                node: report.node.clone(),
+                frontend: *frontend,
+                is_passed_on: sum.crossing == Crossing::Outgoing,
+            })
+        };
+        edge.entrances.extend(sum.frontends.iter().map(entrance));
+        if sum.frontends.is_empty() {
+            edge.entrances.insert(None);
+        }
+        // Conntrack keeps an attempt that another node has denied for minutes after its last packet.
+        let is_ingress = decision.rule.as_ref().is_some_and(|rule| rule.direction == Side::Ingress);
+        let is_denied_here =
+            edge.verdict == Verdict::Deny && !(is_ingress && sum.crossing == Crossing::Outgoing);
+        edge.last_attempt =
+            edge.last_attempt.max(if is_denied_here { sum.totals.last } else { sum.last_start });
         edge.crosses_nodes |= sum.crossing != Crossing::Local;
         edge.totals = added(edge.totals, sum.totals);
         let (counts, failures) = (by_crossing.entry(sum.crossing).or_default(), &mut edge.failures);
@@ -224,6 +252,8 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
     let mut edges: BTreeMap<EdgeKey<'a>, Accumulator> = BTreeMap::new();
     let reports: Vec<&FlowReport> = reports.into_iter().collect();
     let nodes: BTreeSet<&String> = reports.iter().map(|report| &report.node).collect();
+    // The node, the server and the port of the connections that an entry node has sent to another node.
+    let mut passed_on = BTreeSet::new();
     for (report, sum) in reports.iter().flat_map(|report| report.sums.iter().map(move |sum| (*report, sum))) {
         let ([Some(source), Some(destination)], Some(decision)) =
             (sum.parties.map(|index| report.parties.get(index)), report.decisions.get(sum.decision))
@@ -251,21 +281,31 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
         }
         let port = (sum.latest.protocol, sum.latest.server.port());
         let key = (identity(source), identity(destination), port, decision.verdict == Verdict::Deny);
+        if sum.is_translated && sum.crossing != Crossing::Local {
+            passed_on.insert((Some(report.node.as_str()), identity(destination), port));
+        }
         let empty = || Accumulator {
             edge: Edge::new([source, destination], sum.latest, decision.verdict),
             by_crossing: BTreeMap::new(),
             newest: (0, 0),
         };
         let accumulator = edges.entry(key).or_insert_with(empty);
-        accumulator.add(sum, decision, report.coverage.now);
+        accumulator.add(sum, decision, report);
         accumulator
             .edge
             .destination
             .other_names
             .extend(sum.other_names.union(&destination.other_names).cloned());
     }
-    let finish = |((source, destination, ..), accumulator): (EdgeKey<'a>, Accumulator)| {
+    let finish = |((source, destination, port, _), accumulator): (EdgeKey<'a>, Accumulator)| {
+        let (kind, _, _, node, _) = source;
+        // A node logs its own connections, so those are not only incoming.
+        let is_only_incoming = accumulator.by_crossing.keys().eq([&Crossing::Incoming]);
         let mut edge = accumulator.finish();
+        edge.is_second_leg = kind == PartyKind::Node
+            && is_only_incoming
+            && !edge.is_translated
+            && passed_on.contains(&(node, destination, port));
         edge.source.labels = labels.get(&source).cloned().unwrap_or_default();
         edge.destination.labels = labels.get(&destination).cloned().unwrap_or_default();
         edge

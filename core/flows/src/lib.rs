@@ -35,7 +35,7 @@ pub use entry::key_of;
 pub use follow::Printed;
 pub use losses::{Losses, Lost};
 pub use merge::{Flow, FlowEnd, MAX_CLOCK_DIFFERENCE_MS, Sighting, merge_records};
-pub use preview::{Pods, Preview};
+pub use preview::{Pods, Preview, Sample};
 pub use snapshot::Snapshot;
 pub use store::FlowStore;
 pub use time::parse_time;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::Verdict;
-use tartan_api::flows::{ConnectionKey, Decision, Party, PartyKind, StandIn};
+use tartan_api::flows::{ConnectionKey, Decision, Entrance, EvaluationQuery, Party, PartyKind, StandIn};
 use tartan_api::verb::ClusterEndpointRow;
 use tartan_model::{Cidr, DomainName};
 
@@ -15,6 +15,10 @@ use crate::{Edge, workload_name};
 
 /// Maximum number of differently labeled pods of one workload that [`Preview::add_replicas`] evaluates.
 const MAX_REPLICAS: usize = 8;
+/// Maximum number of entry nodes and Service addresses through which one edge is evaluated.
+const MAX_ENTRANCES: usize = 64;
+/// Maximum number of entrances for each further address of an edge. It keeps the query small.
+const MAX_ENTRANCES_PER_ADDRESS: usize = 4;
 
 type WorkloadKey = (Option<String>, Option<String>);
 
@@ -61,14 +65,21 @@ fn key(party: &Party) -> WorkloadKey {
     (party.namespace.clone(), party.workload.clone())
 }
 
+/// One connection of a [`Preview`].
+#[derive(Debug, Clone)]
+pub struct Sample {
+    pub key: ConnectionKey,
+    pub entrance: Option<Entrance>,
+    /// The index of its edge.
+    edge: usize,
+}
+
 /// Sample connections that represent a list of edges in policy evaluation.
 #[derive(Debug, Clone, Default)]
 pub struct Preview {
     pub stand_ins: Vec<StandIn>,
-    pub connections: Vec<ConnectionKey>,
-    /// For each connection, the index of its edge. An edge has one connection for each external address, and none if one of its
-    /// pods is unknown.
-    owners: Vec<usize>,
+    /// An edge has one sample for each external address and entrance, and none if one of its pods is unknown.
+    pub samples: Vec<Sample>,
     edges: usize,
     /// The DNS names of each edge's server.
     names: Vec<Vec<DomainName>>,
@@ -88,22 +99,47 @@ impl Preview {
                 _ => [*other, server.ip()],
             };
             let others = edge.addresses.iter().map(variant).filter(|ends| *ends != [client, server.ip()]);
+            let mut families = BTreeSet::new();
             for seen in [[client, server.ip()]].into_iter().chain(others) {
                 if let Some([client, address]) = preview.locate(pods, edge, seen) {
                     let server = SocketAddr::new(address, server.port());
-                    preview.connections.push(ConnectionKey { protocol, client, server });
-                    preview.owners.push(index);
+                    let key = ConnectionKey { protocol, client, server };
+                    let sample = |entrance| Sample { key, entrance, edge: index };
+                    let limit = if families.insert(client.is_ipv4()) {
+                        MAX_ENTRANCES
+                    } else {
+                        MAX_ENTRANCES_PER_ADDRESS
+                    };
+                    preview.samples.extend(entrances(edge, &key).into_iter().take(limit).map(sample));
                 }
             }
         }
+        preview.follow_node_ports(edges);
         preview
+    }
+
+    /// Continues each connection to a node's port to the pod that the node has sent it to. The client's node does not know that pod.
+    fn follow_node_ports(&mut self, edges: &[&Edge]) {
+        let mut behind = BTreeMap::new();
+        for Sample { key, entrance, .. } in &self.samples {
+            behind.extend(entrance.clone().map(|it| ((key.protocol, it.frontend), (key.server, it))));
+        }
+        for Sample { key, entrance, edge } in &mut self.samples {
+            if edges.get(*edge).is_some_and(|edge| edge.destination.kind == PartyKind::Node)
+                && let Some((server, at_node)) = behind.get(&(key.protocol, key.server))
+            {
+                key.server = *server;
+                *entrance = Some(at_node.clone());
+            }
+        }
     }
 
     /// Adds connections for the pods of a workload that have different labels, such as two versions. A sum does not show which
     /// of these pods had the traffic.
     pub fn add_replicas(&mut self, pods: &Pods, edges: &[&Edge]) {
-        for (key, owner) in self.connections.clone().into_iter().zip(self.owners.clone()) {
-            let Some(edge) = edges.get(owner) else { continue };
+        for sample in self.samples.clone() {
+            let key = sample.key;
+            let Some(edge) = edges.get(sample.edge) else { continue };
             for (party, peer, is_client) in
                 [(&edge.source, &edge.destination, true), (&edge.destination, &edge.source, false)]
             {
@@ -120,30 +156,34 @@ impl Preview {
                     } else {
                         variant.server.set_ip(*address)
                     }
-                    self.connections.push(variant);
-                    self.owners.push(owner);
+                    self.samples.push(Sample { key: variant, ..sample.clone() });
                 }
             }
         }
     }
 
-    /// Returns the DNS names of each connection's server.
-    pub fn names(&self) -> Vec<Vec<DomainName>> {
-        self.owners.iter().map(|owner| self.names.get(*owner).cloned().unwrap_or_default()).collect()
+    /// Returns the query that evaluates the samples with the current policies.
+    pub fn query(&self) -> EvaluationQuery {
+        let mut query = EvaluationQuery { stand_ins: self.stand_ins.clone(), ..EvaluationQuery::default() };
+        for Sample { key, entrance, edge } in &self.samples {
+            query.connections.push(*key);
+            query.entrances.push(entrance.clone());
+            query.names.push(self.names.get(*edge).cloned().unwrap_or_default());
+        }
+        query
     }
 
     /// Drops the connections of stand-in pods, which older agents cannot evaluate.
     pub fn remove_stand_ins(&mut self) {
-        let all = self.connections.iter().copied().zip(self.owners.iter().copied());
-        (self.connections, self.owners) = all.filter(|(key, _)| !self.is_assumed(key)).unzip();
+        self.samples = self.samples.iter().filter(|it| !self.is_assumed(&it.key)).cloned().collect();
         self.stand_ins.clear();
     }
 
     /// Returns the strictest decision for each edge, or `None` if it could not be evaluated.
     pub fn by_edge(&self, decisions: Vec<Decision>) -> Vec<Option<Decision>> {
         let mut all: Vec<Option<Decision>> = vec![None; self.edges];
-        for (owner, decision) in self.owners.iter().zip(decisions) {
-            match all.get_mut(*owner) {
+        for (sample, decision) in self.samples.iter().zip(decisions) {
+            match all.get_mut(sample.edge) {
                 Some(Some(known)) if known.verdict == Verdict::Deny || decision.verdict == Verdict::Allow => {
                     known.matched.extend(decision.matched);
                 }
@@ -160,20 +200,20 @@ impl Preview {
 
     /// Returns the index of each edge with a connection that is allowed `before` and denied `after`, and that denial.
     pub fn newly_denied(&self, before: &[Decision], after: Vec<Decision>) -> BTreeMap<usize, Decision> {
-        let all = self.owners.iter().zip(before).zip(after);
+        let all = self.samples.iter().zip(before).zip(after);
         let changed = all.filter(|((_, before), after)| {
             [before.verdict, after.verdict] == [Verdict::Allow, Verdict::Deny]
         });
-        changed.map(|((owner, _), after)| (*owner, after)).collect()
+        changed.map(|((sample, _), after)| (sample.edge, after)).collect()
     }
 
     /// Returns the number of edges that could not be evaluated. This includes edges whose stand-in pod is denied by the current
     /// policies, because the real pod may have had a service account or more labels.
     pub fn unchecked(&self, today: &[Decision]) -> usize {
-        let all = self.owners.iter().zip(&self.connections).zip(today);
-        let checked =
-            all.filter(|((_, key), decision)| decision.verdict == Verdict::Allow || !self.is_assumed(key));
-        self.edges - checked.map(|((owner, _), _)| owner).collect::<BTreeSet<_>>().len()
+        let all = self.samples.iter().zip(today);
+        let checked = all
+            .filter(|(sample, decision)| decision.verdict == Verdict::Allow || !self.is_assumed(&sample.key));
+        self.edges - checked.map(|(sample, _)| sample.edge).collect::<BTreeSet<_>>().len()
     }
 
     fn is_assumed(&self, key: &ConnectionKey) -> bool {
@@ -234,6 +274,23 @@ impl Preview {
     }
 }
 
+/// Returns the entrances through which to evaluate a connection of an edge.
+fn entrances(edge: &Edge, key: &ConnectionKey) -> Vec<Option<Entrance>> {
+    let mut all = Vec::new();
+    let mut frontends = BTreeSet::new();
+    for entrance in &edge.entrances {
+        let is_needed = entrance.as_ref().is_none_or(|Entrance { frontend, .. }| {
+            // For a client in the cluster, the address determines the entry node.
+            let is_new = frontends.insert(*frontend) || edge.source.kind == PartyKind::Outside;
+            is_new && frontend.is_ipv4() == key.server.is_ipv4()
+        });
+        if is_needed {
+            all.push(entrance.clone());
+        }
+    }
+    if all.is_empty() { vec![None] } else { all }
+}
+
 /// The requirements for the pod that represents one end of an edge.
 #[derive(Clone, Copy)]
 struct Wanted<'a> {
@@ -277,7 +334,8 @@ mod tests {
     }
 
     fn ends(preview: &Preview) -> [String; 2] {
-        [preview.connections[0].client, preview.connections[0].server.ip()].map(|it| it.to_string())
+        [preview.query().connections[0].client, preview.query().connections[0].server.ip()]
+            .map(|it| it.to_string())
     }
 
     #[test]
@@ -302,7 +360,10 @@ mod tests {
         let edges = [&edge("web", "db")];
         let mut preview = Preview::new(&pods, &edges);
         preview.add_replicas(&pods, &edges);
-        assert_eq!(preview.connections.iter().map(|key| key.client).collect::<BTreeSet<_>>().len(), 2);
+        assert_eq!(
+            preview.query().connections.iter().map(|key| key.client).collect::<BTreeSet<_>>().len(),
+            2
+        );
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! Builds a node's report from a copy of its flow log and from conntrack's entries.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use tartan_api::flows::{ConnectionKey, Coverage, FlowQuery, FlowReport, MAX_RECORDS, Record, Sum, Tuple};
+use tartan_api::flows::{
+    ConnectionKey, Coverage, FlowQuery, FlowReport, MAX_RECORDS, Record, Sum, Timeline, Tuple,
+};
 use tartan_dataplane::TrackedConnection;
 
 use crate::descriptions::Described;
@@ -17,6 +19,21 @@ pub(crate) struct Part {
     pub(crate) entries: Vec<Arc<Entry>>,
     pub(crate) sums: Sums,
     pub(crate) evicted_until: u64,
+}
+
+impl Part {
+    fn timeline(&self, query: &FlowQuery, node: &str, started_ms: u64) -> Timeline {
+        let mut denials: BTreeMap<[u64; 2], u64> = BTreeMap::new();
+        for entry in self.entries.iter().filter(|entry| entry.matches(query, node)) {
+            let span = [entry.start_ms().unwrap_or(started_ms), entry.last_ms()];
+            *denials.entry(span.map(|time| time / 1000 * 1000)).or_default() += 1;
+        }
+        Timeline {
+            since: self.evicted_until.max(started_ms),
+            denials: Vec::from_iter(denials),
+            changes: Vec::new(),
+        }
+    }
 }
 
 /// A copy of all data that is needed to answer one query.
@@ -93,6 +110,7 @@ impl Snapshot {
                 latest: sum.latest,
                 addresses: sum.addresses,
                 other_names: sum.other_names,
+                frontends: sum.frontends,
                 totals: sum.totals,
                 outcome: key.outcome,
                 last_start: sum.last_start,
@@ -130,6 +148,7 @@ impl Snapshot {
         };
         let (parties, decisions) = (tables.parties.values, tables.decisions.values);
         FlowReport {
+            timeline: query.with_timeline.then(|| denied.timeline(&query, &node, started_ms)),
             outcomes: selected.iter().map(|entry| entry.outcome(&node)).collect(),
             incidental: (0..).zip(&selected).filter(|(_, it)| it.is_incidental()).map(|(at, _)| at).collect(),
             node,

@@ -341,6 +341,13 @@ impl<'a> Suggester<'a> {
                 families.into_iter().map(range).collect()
             }
             _ => {
+                if edge.source.kind == PartyKind::Outside
+                    && edge.entrances.iter().flatten().any(|it| it.is_passed_on)
+                {
+                    self.warnings.insert(format!(
+                        "any client can still reach {subject} through a node that hides its address; set `externalTrafficPolicy: Local`"
+                    ));
+                }
                 if !is_node_resolver(edge) {
                     self.warnings.insert(format!(
                         "the rule of {subject} for port {} names only the observed addresses ({}); it breaks if they change",

@@ -1,7 +1,7 @@
 //! Bounded sums of connections by workload pair and port.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::flows::{ConnectionKey, Crossing, Decision, Outcome, Party, PartyKind, Sum, Totals};
 use tartan_model::{DomainName, Family};
@@ -20,6 +20,8 @@ const MANY_NAMES: usize = 512;
 pub(crate) const MAX_ADDRESSES: usize = 17;
 /// Maximum number of a server's other DNS names in a sum.
 const MAX_OTHER_NAMES: usize = 64;
+/// Maximum number of addresses of Services and published ports in a sum.
+const MAX_FRONTENDS: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct SumKey {
@@ -41,6 +43,7 @@ pub(crate) struct SumValue {
     pub(crate) latest: ConnectionKey,
     pub(crate) addresses: BTreeSet<IpAddr>,
     pub(crate) other_names: BTreeSet<DomainName>,
+    pub(crate) frontends: BTreeSet<SocketAddr>,
     pub(crate) totals: Totals,
     pub(crate) last_start: u64,
 }
@@ -94,6 +97,10 @@ impl Sums {
         };
         let totals = Totals { connections: u64::from(!is_counted), bytes_sent, bytes_received, first, last };
         let sum = self.insert(key, latest, address, totals, first);
+        let [_, frontend] = entry.connection.original;
+        if frontend != latest.server && sum.frontends.len() < MAX_FRONTENDS {
+            sum.frontends.insert(frontend);
+        }
         for name in &entry.described.ends[1].pod.other_names {
             if sum.other_names.len() < MAX_OTHER_NAMES && !sum.other_names.contains(name) {
                 sum.other_names.insert(name.clone());
@@ -119,6 +126,7 @@ impl Sums {
             family,
         };
         let restored = self.insert(key, latest, sum.addresses.iter().copied(), sum.totals, sum.last_start);
+        restored.frontends.extend(&sum.frontends);
         restored.other_names.extend(sum.other_names.iter().cloned());
     }
 
@@ -137,6 +145,7 @@ impl Sums {
             latest,
             addresses: BTreeSet::new(),
             other_names: BTreeSet::new(),
+            frontends: BTreeSet::new(),
             totals: Totals::default(),
             last_start,
         };

@@ -19,13 +19,16 @@ mod rows;
 mod samples;
 mod sides;
 mod spans;
+mod subjects;
 mod unmatched;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_model::{Direction, Family, Verdict};
+use tartan_model::{Direction, Family, Names, Verdict};
 
 use crate::form::PolicyId;
+use crate::ranges::without;
 use crate::{Rulebook, Selector};
 
 pub use address_names::{AddressNames, name_sample_addresses};
@@ -35,7 +38,9 @@ pub use graph::{edges, graph};
 pub use groups::groups_left_out;
 pub use lint::lint;
 pub use offline::{OfflineCluster, UnknownParty};
-pub use rows::RuleNames;
+pub use rows::{AT, RuleNames};
+pub use samples::{more_addresses, sample_names};
+pub use subjects::changed_subjects;
 pub use unmatched::unmatched;
 
 /// Maximum number of groups per address family that the analysis compares or draws.
@@ -101,15 +106,26 @@ pub struct Differences {
     pub moved_denial: Option<[String; 2]>,
     /// Number of groups that were not compared because they exceed [`MAX_GROUPS`].
     pub left_out: u64,
+    /// The client ports that rules distinguish, but that were not compared because there are too many.
+    pub skipped_client_ports: Vec<u16>,
 }
 
 impl Differences {
     pub fn warnings(&self) -> Vec<String> {
-        let Some([client, server]) = &self.moved_denial else { return Vec::new() };
-        vec![format!(
-            "a denial moves between egress and ingress, as from {client} to {server}; packets may pass until both nodes have the \
-             change, so apply the new denial first"
-        )]
+        let mut warnings = Vec::new();
+        if let Some([client, server]) = &self.moved_denial {
+            warnings.push(format!(
+                "a denial moves between egress and ingress, as from {client} to {server}; packets may pass until both nodes have \
+                 the change, so apply the new denial first"
+            ));
+        }
+        if !self.skipped_client_ports.is_empty() {
+            let ports = Names::first(5, self.skipped_client_ports.iter());
+            warnings.push(format!(
+                "rules name too many source ports, so connections from {ports} were not compared"
+            ));
+        }
+        warnings
     }
 }
 
@@ -122,6 +138,8 @@ pub struct Change {
     pub protocol: u8,
     /// Server port ranges, inclusive and sorted. For ICMP, a port encodes the message as `type * 256 + code`.
     pub ports: Vec<(u16, u16)>,
+    /// Set if the change applies to this client port, but not to the usual one.
+    pub client_port: Option<u16>,
     /// The verdict under the current policies.
     pub before: Verdict,
     /// The verdict under the new policies.
@@ -133,6 +151,19 @@ pub struct Change {
     /// The rule that decides under the new policies. None if no rule decides, in which case the connections are
     /// allowed.
     pub decided_by: Option<DecidingRule>,
+}
+
+impl Change {
+    /// Returns true if this change gives all connections of another the same new verdict.
+    fn covers(&self, other: &Change) -> bool {
+        let includes = |all: &[String], some: &[String]| {
+            BTreeSet::from_iter(all).is_superset(&BTreeSet::from_iter(some))
+        };
+        (self.protocol, self.client_port, self.after) == (other.protocol, other.client_port, other.after)
+            && without(&other.ports, &self.ports).is_empty()
+            && includes(&self.from, &other.from)
+            && includes(&self.to, &other.to)
+    }
 }
 
 /// A lint finding: a policy or rule that probably does not do what its author intended.

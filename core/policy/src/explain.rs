@@ -168,12 +168,22 @@ impl<K: Key> Engine<K> {
 
 impl Explanation {
     /// Returns the initial explanation: allowed, with no rules evaluated.
-    fn allowed() -> Explanation {
+    pub fn allowed() -> Explanation {
         Explanation {
             verdict: Verdict::Allow,
             decisive: None,
             steps: Vec::new(),
             allowed_requests: Vec::new(),
+        }
+    }
+
+    /// Appends the result of the next evaluation on the connection's path, unless the connection is already denied.
+    pub fn append(&mut self, next: Explanation) {
+        if self.verdict == Verdict::Allow {
+            self.verdict = next.verdict;
+            self.decisive = next.decisive.or(self.decisive.take());
+            self.steps.extend(next.steps);
+            self.allowed_requests.extend(next.allowed_requests);
         }
     }
 

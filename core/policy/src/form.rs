@@ -146,6 +146,11 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// Returns true if a host endpoint evaluates the policy for connections that its node forwards.
+    pub fn applies_to_forwarding(&self) -> bool {
+        self.stages.iter().any(|stage| *stage != Stage::Local)
+    }
+
     /// Compares two policies by their position in the evaluation order.
     pub fn cmp_position(&self, other: &Policy) -> Ordering {
         let by_order = (&self.tier, self.order).cmp(&(&other.tier, other.order));

@@ -80,5 +80,8 @@ pub use engine::{
     Changes, DEFAULT_ALLOW, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId, PortClass,
 };
 pub use peer_set::{PeerLookup, PeerSetView, PeerTier, RangeVerdict};
-pub use rulebook::{AddressSignature, CacheInvalidation, PolicyWarning, Rulebook, host_endpoint};
+pub use rulebook::{
+    AddressSignature, CacheInvalidation, EndpointSignature, MatchCriteria, PolicyWarning, Rulebook,
+    host_endpoint,
+};
 pub use tartan_selector::{Labels, MAX_LENGTH, Selector, SelectorError};

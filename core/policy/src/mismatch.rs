@@ -7,7 +7,7 @@ use tartan_model::{Cidr, Direction, DomainName, Family, ProtocolNumber};
 
 use crate::engine::{Engine, Key};
 use crate::explain::{Flow, Step};
-use crate::form::{PeerMatch, PortSet, Ports, Rule, Traffic};
+use crate::form::{Action, PeerMatch, PortSet, Ports, Rule, Traffic};
 use crate::occupant::Occupant;
 use crate::rule_matcher::RuleMatcher;
 use crate::selector_words::{conjuncts, describe, describe_nodes_or_backends, label_name, with_value};
@@ -24,6 +24,8 @@ pub struct Mismatch {
     found: String,
     /// How many of the rule's earlier conditions hold.
     progress: u8,
+    /// How close the rule comes to allowing the connection. It ranks the mismatches of different rules.
+    pub closeness: u8,
 }
 
 impl<K: Key> Engine<K> {
@@ -34,7 +36,9 @@ impl<K: Key> Engine<K> {
             RuleMatcher { names, ..self.matchers(flow, step.direction).into_iter().flatten().next()? };
         let rules = policy.rules(step.direction)?.iter().filter(|rule| Some(rule.number) == step.rule);
         // One written rule may have expanded into several. The one that comes closest explains most.
-        let all: Option<Vec<Mismatch>> = rules.map(|rule| Mismatch::of(&matcher, rule)).collect();
+        let ranked =
+            |rule| Some(Mismatch { closeness: closeness(&matcher, rule), ..Mismatch::of(&matcher, rule)? });
+        let all: Option<Vec<Mismatch>> = rules.map(ranked).collect();
         all?.into_iter().rev().max_by_key(|mismatch| mismatch.progress)
     }
 }
@@ -43,7 +47,7 @@ impl Mismatch {
     fn of<K: Key>(matcher: &RuleMatcher<'_, K>, rule: &Rule) -> Option<Mismatch> {
         let RuleMatcher { flow, own, other, direction, .. } = matcher;
         let single = |wanted: String, found: String, progress| {
-            Some(Mismatch { wanted: vec![wanted], found, progress })
+            Some(Mismatch { wanted: vec![wanted], found, progress, closeness: 0 })
         };
         let family = Family::of(flow.client);
         if matcher.matches_connection(rule) {
@@ -76,7 +80,12 @@ impl Mismatch {
         if rule.not_protocol == Some(flow.protocol) {
             return single(format!("any protocol but {protocol}"), found, 3);
         }
-        Some(Mismatch { wanted: rule.traffic.iter().flatten().map(traffic).collect(), found, progress: 3 })
+        Some(Mismatch {
+            wanted: rule.traffic.iter().flatten().map(traffic).collect(),
+            found,
+            progress: 3,
+            closeness: 0,
+        })
     }
 
     /// Describes why a server matches none of a rule's names.
@@ -91,7 +100,7 @@ impl Mismatch {
             None if other.pod.is_some() => "names do not match pods".into(),
             None => "the pod has no valid lookup of this address".into(),
         };
-        Mismatch { wanted, found, progress: 2 }
+        Mismatch { wanted, found, progress: 2, closeness: 0 }
     }
 
     /// Describes why one end of the connection matches none of the alternatives.
@@ -116,8 +125,31 @@ impl Mismatch {
             }
             None => format!("this is {}, which is not a pod", end.address),
         };
-        Mismatch { wanted, found, progress: 2 }
+        Mismatch { wanted, found, progress: 2, closeness: 0 }
     }
+}
+
+/// Rates a rule that does not match. The right peer counts most, then the right port, then a similar peer.
+fn closeness<K: Key>(matcher: &RuleMatcher<'_, K>, rule: &Rule) -> u8 {
+    if matches!(rule.action, Action::Deny | Action::Log) {
+        return 0;
+    }
+    let rate_peer = |peer: &PeerMatch| match (&matcher.other.pod, &peer.selector) {
+        _ if matcher.matches_peer(peer) => 6,
+        (Some((_, own)), Some(selector)) => {
+            let tested = unmet_condition(&matcher.other, peer).1.unwrap_or_else(|| selector.labels());
+            let has_one_wrong_value =
+                tested.len() == 1 && tested.iter().all(|label| own.label(label).is_some());
+            1 + u8::from(has_one_wrong_value)
+        }
+        (None, _) if peer.names.iter().next().is_some() => 1 + u8::from(!matcher.names.is_empty()),
+        (None, None) => 1,
+        _ => 0,
+    };
+    let of_peer = rule.peers.iter().flatten().map(rate_peer).max().unwrap_or(1);
+    let has_port = matcher.matches_connection(&Rule { peers: None, ..rule.clone() });
+    // A rule for another kind of peer is not close, whatever its ports.
+    1 + of_peer + if has_port && of_peer > 0 { 3 } else { 0 }
 }
 
 /// Returns the condition that an end does not meet, and the labels that it tests unless it tests the address.

@@ -19,7 +19,6 @@ use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 
-use self::criteria::MatchCriteria;
 use self::objects::{enforced_id, network_set, services_of, takes_effect, tier_of};
 use crate::engine::{Changes, Engine, Key};
 use crate::explain::{Explanation, Flow};
@@ -30,7 +29,7 @@ use crate::ranges::AddressRanges;
 use crate::services::Services;
 use crate::{authorization, calico, cluster_policy, kubernetes, names};
 
-pub use self::criteria::AddressSignature;
+pub use self::criteria::{AddressSignature, EndpointSignature, MatchCriteria};
 pub use self::invalidation::CacheInvalidation;
 pub(crate) use self::objects::has_http_rules;
 pub use self::objects::host_endpoint;

@@ -53,7 +53,7 @@ const ROWS: &[Row] = &[
     row("changes", "51 seeded changes of 32 policies in SQLite, etcd and a mesh: no packet leaks or is lost")
         .of("policy", "atomic::changes_neither")
         .with("TARTAN_CHANGES", "17"),
-    row("explain", "100 seeded sets of policies with Services, names and sets: `explain` agrees with packets")
+    row("explain", "100 seeded sets of policies with Services, names and sets: `explain` and `plan` agree with packets")
         .of("services", "explained::random_")
         .with("TARTAN_EXPLAIN_SEEDS", "50"),
     row("promises", "100 seeded mixes of features and faults: security holds, and reports are true")

@@ -79,6 +79,15 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
             (None, None) => {}
         }
     }
+    if let Some(node) = explanation.server_node.clone() {
+        match agent_of_node(shared, &node).ok().flatten().and_then(|server| server.explain(&asked).ok()) {
+            Some(published) if published.to != explanation.to && !probe => explanation = published,
+            Some(same) if same.to == explanation.to => {}
+            _ => say(format_args!(
+                "note: if a pod has published this port, only `tartan explain` on node {node} knows its policies"
+            )),
+        }
+    }
     shared.show(&explanation, || {
         table::explanation(&asked, &explanation, unused_route(&agent, &asked, &explanation).as_ref())
     })?;

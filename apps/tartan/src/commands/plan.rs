@@ -71,7 +71,9 @@ pub(crate) fn of_objects(
     if args.check_observed && breakage.rows.is_empty() {
         breakage.require_complete()?;
     }
-    Ok(exit_code(is_safe && (breakage.rows.is_empty() || !args.check_observed)))
+    let cuts_hosts = plan.connections.iter().any(|it| it.from.pod.is_none() && it.to.pod.is_none());
+    let breaks_traffic = cuts_hosts || !breakage.rows.is_empty();
+    Ok(exit_code(is_safe && !(breaks_traffic && args.check_observed)))
 }
 
 /// Finds the observed traffic that the objects would deny. Returns `None` if there are no objects, or if the flow log cannot be

@@ -19,8 +19,8 @@ use tartan_api::rpc::Request;
 use tartan_api::verb::{GraphEdge, GraphFocus, LintRow, Plan};
 use tartan_objects::object::Object;
 use tartan_policy::analysis::{
-    Finding, MAX_GROUPS, OfflineCluster, differences, graph as graph_of, groups_left_out, lint as lint_of,
-    name_sample_addresses as words_of, unmatched,
+    Finding, MAX_GROUPS, OfflineCluster, Survey, differences, graph as graph_of, groups_left_out,
+    lint as lint_of, name_sample_addresses as words_of, unmatched,
 };
 use tartan_policy::form::PolicyId;
 
@@ -47,7 +47,14 @@ pub(crate) fn compare(from: &Path, to: &Path) -> Result<Plan> {
     let unmatched = after.survey(|survey| unmatched(survey, &|_| true));
     unmatched.iter().filter(|it| is_new(it)).for_each(|finding| warn(&finding.row(&called)));
     let verdicts = found.changes.iter().map(|change| change.row(&called, &words)).collect();
-    Ok(Plan { verdicts, left_out: found.left_out, warnings: found.warnings(), ..Plan::default() })
+    let mut warnings = found.warnings();
+    let forwarding = |survey: &Survey<'_, String>| {
+        Vec::from_iter(survey.rulebook.enforced_policies().filter(|it| it.applies_to_forwarding()).cloned())
+    };
+    if before.survey(forwarding) != after.survey(forwarding) {
+        warnings.push("policies for forwarded traffic differ; only `tartan plan -f` in the cluster compares that traffic".into());
+    }
+    Ok(Plan { verdicts, left_out: found.left_out, warnings, ..Plan::default() })
 }
 
 /// Asks the agent what applying these objects would change.

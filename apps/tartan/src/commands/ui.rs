@@ -3,6 +3,7 @@
 mod data;
 mod explanation;
 mod site;
+mod timeline;
 
 use std::io::{self, Write};
 use std::process::{Child, Command, Stdio};

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tartan_api::flows::{Coverage, FlowQuery, FlowReport, Outcome};
+use tartan_api::flows::{Coverage, FlowQuery, FlowReport, Outcome, Timeline};
 use tartan_api::rpc::Failure;
 use tartan_decide::{World, query};
 use tartan_flows::{Lost, Snapshot};
@@ -77,7 +77,9 @@ impl FlowQueries {
         };
         let FlowReport { nodes, pools, logged, published, trusted_resolvers, has_staged_policies, .. } =
             context;
+        let changes = context.timeline.unwrap_or_default().changes;
         Ok(encode(FlowReport {
+            timeline: report.timeline.map(|timeline| Timeline { changes, ..timeline }),
             nodes,
             pools,
             logged,
@@ -168,6 +170,10 @@ fn context(view: &View<'_>, lost: Lost, since_ms: u64) -> FlowReport {
         pools: world.networks.iter().flat_map(Network::ranges).collect(),
         logged,
         trusted_resolvers: query::trusted_resolvers(world),
+        timeline: Some(Timeline {
+            changes: view.state.policy_history.since(since_ms),
+            ..Timeline::default()
+        }),
         published: query::published_ports(world),
         has_staged_policies: query::has_staged_policies(world),
         coverage: Coverage {

@@ -24,10 +24,12 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(60);
 
 impl SocketApi {
     /// Returns how applying these objects would change the kernel, verdicts and established connections.
-    pub(super) fn plan(&self, objects: Vec<Object>) -> Result<Plan, Failure> {
+    pub(super) fn plan(&self, mut objects: Vec<Object>) -> Result<Plan, Failure> {
         if objects.is_empty() {
             return self.answer(Needs::PLAN, move |view| view.plan(&objects));
         }
+        // `plan` must see the addresses and node ports that `apply` would assign.
+        let unassigned = self.complete_services(&mut objects).err();
         let differing = self.differing(objects.clone());
         let (needs, members) = (Needs::PLAN.and(Needs::CONNECTIONS), self.members(None));
         let (plan, assumed, (before, connections)) = self.answer(needs, move |view| {
@@ -38,14 +40,13 @@ impl SocketApi {
         let (outages, changes) = (outages::predict(&assumed), assumed.changes.clone());
         drop((before, assumed));
         trim_heap();
-        let Forecast { verdicts, connections, skipped_groups: left_out, warnings } = forecast;
+        let Forecast { verdicts, connections, skipped_groups: left_out, mut warnings } = forecast;
+        warnings.extend(unassigned.map(|failure| format!("`tartan apply` would fail: {}", failure.message)));
         Ok(Plan { verdicts, connections, left_out, changes, outages, objects: differing, warnings, ..plan })
     }
 
     /// Names the objects that `apply` would create or change. An object counts as changed if the store cannot be read.
     fn differing(&self, mut objects: Vec<Object>) -> Vec<String> {
-        // A Service that cannot be completed differs from the stored one.
-        self.complete_services(&mut objects).ok();
         let mut stored = BTreeMap::new();
         for kind in BTreeSet::from_iter(objects.iter().map(Object::kind)) {
             let Ok(all) = self.cluster.get(kind, None) else { break };
@@ -87,21 +88,25 @@ impl SocketApi {
     }
 
     /// Returns `None` if the query asks for staged policies, and none has an effect.
-    pub(super) fn evaluate_observed(&self, asked: EvaluationQuery) -> Result<Option<Evaluation>, Failure> {
-        let EvaluationQuery { objects, staged, stand_ins, connections, names } = asked;
+    pub(super) fn evaluate_observed(
+        &self,
+        mut asked: EvaluationQuery,
+    ) -> Result<Option<Evaluation>, Failure> {
+        let objects = std::mem::take(&mut asked.objects);
         self.ask_world_with(objects, |world| {
-            if staged {
+            if asked.staged {
                 *world = query::with_staged(world)?;
             }
-            Some(query::evaluate_with_stand_ins(world, &stand_ins, &connections, &names))
+            Some(query::evaluate_with_stand_ins(world, &asked))
         })
     }
 
     fn ask_world_with<T>(
         &self,
-        objects: Vec<Object>,
+        mut objects: Vec<Object>,
         ask: impl FnOnce(&mut World) -> T,
     ) -> Result<T, Failure> {
+        self.complete_services(&mut objects).ok();
         let mut world = self.answer(Needs::NOTHING, |view| Ok(Box::new(view.state.world().clone())))?;
         // Skip invalid objects. `tartan apply` reports them.
         for update in objects.into_iter().filter_map(|object| Update::from_object(object).ok()) {

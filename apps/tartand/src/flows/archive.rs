@@ -151,10 +151,7 @@ fn evaluate_staged(
     let mut world = report.has_staged_policies.then(world)??;
     let mut staged = Box::new(query::with_staged(&world)?);
     let preview = Preview::new(&Pods::new(query::report_all_endpoints(&world), report.pools.clone()), edges);
-    let evaluate = |world: &mut Box<World>| {
-        query::evaluate_with_stand_ins(world, &preview.stand_ins, &preview.connections, &preview.names())
-            .decisions
-    };
+    let evaluate = |world: &mut Box<World>| query::evaluate_with_stand_ins(world, &preview.query()).decisions;
     let decisions = [&mut world, &mut staged].map(evaluate);
     Some((preview, decisions))
 }

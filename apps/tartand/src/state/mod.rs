@@ -4,6 +4,7 @@ mod arrivals;
 mod journal;
 mod monitor;
 mod object;
+mod policy_history;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
@@ -21,6 +22,7 @@ pub(crate) use journal::is_same_netns;
 pub(crate) use object::{affects_conditions, is_current};
 
 use crate::node::Identity;
+use policy_history::PolicyHistory;
 
 /// How long an address that Docker has reserved is held for its container. `docker run` claims it within a second.
 const RESERVATION_TIME: Duration = Duration::from_secs(30);
@@ -34,6 +36,7 @@ pub struct NodeState {
     /// The problems that were found when each part of the desired state was last computed.
     conditions: BTreeMap<Scope, Vec<Condition>>,
     handovers: Handovers,
+    pub(crate) policy_history: PolicyHistory,
     /// The time at which each released or reserved address may be assigned again.
     cooldowns: BTreeMap<AddressInBlock, Instant>,
     /// The last error, and its time in milliseconds since 1970.
@@ -54,6 +57,7 @@ impl NodeState {
             dirty: BTreeSet::from([Scope::Node]),
             conditions: BTreeMap::new(),
             handovers: Handovers::default(),
+            policy_history: PolicyHistory::default(),
             cooldowns: BTreeMap::new(),
             last_error: None,
             started: SystemTime::now(),
@@ -101,6 +105,7 @@ impl NodeState {
     /// addresses, could not be written to disk, or if the update is unexpectedly rejected.
     pub(crate) fn apply(&mut self, mut update: Update) -> bool {
         self.handovers.note(&mut update, &self.world);
+        self.policy_history.note(&update, &self.world);
         match self.world.apply(update) {
             Ok(effects) => self.take(effects),
             Err(refused) => {

@@ -76,7 +76,7 @@ impl PolicyState {
         self.policies.iter()
     }
 
-    pub(crate) fn network_policy(&self, name: &PolicyName) -> Option<&Arc<NetworkPolicy>> {
+    pub fn network_policy(&self, name: &PolicyName) -> Option<&Arc<NetworkPolicy>> {
         self.policies.get(name)
     }
 

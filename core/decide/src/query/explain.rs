@@ -3,7 +3,6 @@
 //!
 //! The connection passes a list of [stages](stages::STAGES). Each returns a finding, and `text` writes the answer.
 
-mod entry;
 mod names;
 pub(super) mod path;
 pub(crate) mod routing;
@@ -15,12 +14,14 @@ mod trace;
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::{Explain, Explanation, Party};
+use tartan_policy::explain::Flow;
 
+use crate::lookups::{self, Age};
 use crate::query::resolve::{self, ExplainError};
 use crate::{World, addresses};
 use routing::RoutingState;
 use service::ServiceTargets;
-use stages::{AFTER_ENTRY, STAGES, Stage};
+use stages::{STAGES, Stage, THROUGH_ENTRY};
 use trace::{Finding, Trace};
 
 /// Maximum number of a Service's pods that are evaluated.
@@ -59,8 +60,9 @@ pub fn explain_service(
             return Ok(direct);
         }
         let mut trace = Trace::new(&query, (entry.client, backend.ip()));
-        entry.follow(world, &mut trace);
-        for stage in AFTER_ENTRY {
+        trace.entry = Some(*entry);
+        trace.names = lookups::names(world, &Flow { server: entry.frontend.ip(), ..trace.flow }, Age::New);
+        for stage in THROUGH_ENTRY {
             let finding = stage(world, routing, &mut trace);
             trace.findings.extend(finding);
         }
@@ -86,6 +88,7 @@ pub fn explain_service(
     }
     trace.findings.splice(0..0, doubt.clone().map(Finding::Hint));
     Ok(Some(Explanation {
+        server_node: None,
         allowed_backends: Some((count - denied) as u64),
         ..text::explanation(world, &trace)
     }))

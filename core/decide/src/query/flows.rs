@@ -5,10 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::RuleName;
 use tartan_api::flows::{
-    ConnectionKey, Decision, Description, DirectedRule, Evaluation, Party, PartyKind, StandIn,
+    ConnectionKey, Decision, Description, DirectedRule, Evaluation, EvaluationQuery, Party, PartyKind,
+    StandIn,
 };
 use tartan_dataplane::Denial;
-use tartan_model::{Cidr, Direction, DomainName, NAME_SERVERS, NodeId, Path, Verdict};
+use tartan_model::{Cidr, Direction, NAME_SERVERS, NodeId, Path, Verdict};
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::network::Network;
 use tartan_objects::object::PolicyObjectKind;
@@ -19,6 +20,7 @@ use thiserror::Error;
 use crate::addresses::PodAt;
 use crate::lookups::{self, Age};
 use crate::policy::endpoints;
+use crate::query::evaluation::{Attempt, observed};
 use crate::query::topology::{self, Topology};
 use crate::query::{denials, explain, policies};
 use crate::{Choice, Scope, World, addresses};
@@ -61,9 +63,7 @@ pub fn describe_new_connection(world: &World, key: &ConnectionKey) -> Option<Des
 fn describe_allowed(world: &World, key: &ConnectionKey, age: Age) -> Option<Description> {
     let flow = flow_of(world, key, DEFAULT_CLIENT_PORT);
     let names = || lookups::names(world, &flow, Age::Established);
-    describe(world, &flow, age, || {
-        decision(world, &policies::explain_policies(world, world, &flow, &names()).0)
-    })
+    describe(world, &flow, age, || decision(world, &policies::of_both_ends(world, world, &flow, &names())))
 }
 
 /// A denied packet's connection.
@@ -99,19 +99,14 @@ pub fn describe_denial(world: &World, denial: &Denial) -> Option<DeniedPacket> {
 
 /// Evaluates the policies for many connections, and lists the rules whose use the flow log shows.
 pub fn evaluate_connections(world: &World, connections: &[ConnectionKey]) -> Evaluation {
-    evaluate_in(world, &topology::snapshot(world), connections, &[])
+    let query = EvaluationQuery { connections: connections.to_vec(), ..EvaluationQuery::default() };
+    evaluate_in(world, &topology::snapshot(world), &query)
 }
 
-/// Adds assumed pods to a copy of the World, and then evaluates as [`evaluate_connections`] does. `names` has the DNS names of each
-/// connection's server.
-pub fn evaluate_with_stand_ins(
-    world: &mut World,
-    stand_ins: &[StandIn],
-    connections: &[ConnectionKey],
-    names: &[Vec<DomainName>],
-) -> Evaluation {
+/// Adds the query's assumed pods to a copy of the World, and then evaluates as [`evaluate_connections`] does.
+pub fn evaluate_with_stand_ins(world: &mut World, query: &EvaluationQuery) -> Evaluation {
     let mut topology = topology::snapshot(world);
-    for StandIn { address, party } in stand_ins {
+    for StandIn { address, party } in &query.stand_ins {
         let Some(network) = addresses::network_containing(world, *address) else { continue };
         let is_its = |name: &str| party.node.as_deref() == Some(name);
         let node = world.peers.with_local(&world.local).find(|node| is_its(node.name.as_str()));
@@ -121,7 +116,7 @@ pub fn evaluate_with_stand_ins(
             world.policy.add_stand_in(*address, endpoint);
         }
     }
-    evaluate_in(world, &topology, connections, names)
+    evaluate_in(world, &topology, query)
 }
 
 /// Returns the ports that this node's pods have published, each as a protocol and the pod's own address and port.
@@ -144,18 +139,17 @@ pub fn node_and_name_at(world: &World, address: IpAddr) -> Option<(NodeId, Strin
     Some((node, node_name(world, node)))
 }
 
-fn evaluate_in(
-    world: &World,
-    topology: &impl Topology,
-    connections: &[ConnectionKey],
-    names: &[Vec<DomainName>],
-) -> Evaluation {
-    let evaluate = |(at, key): (usize, &ConnectionKey)| {
-        let (flow, names) =
-            (flow_of(world, key, DEFAULT_CLIENT_PORT), names.get(at).map_or(&[][..], Vec::as_slice));
-        decision(world, &policies::explain_policies(world, topology, &flow, names).0)
-    };
-    let decisions = connections.iter().enumerate().map(evaluate).collect();
+fn evaluate_in(world: &World, topology: &impl Topology, query: &EvaluationQuery) -> Evaluation {
+    let mut decisions = Vec::new();
+    let mut served = BTreeSet::new();
+    for (index, key) in query.connections.iter().enumerate() {
+        let names = query.names.get(index).map_or(&[][..], Vec::as_slice);
+        let attempt = Attempt::new(flow_of(world, key, DEFAULT_CLIENT_PORT), names);
+        let entrance = query.entrances.get(index).and_then(Option::as_ref);
+        let (outcome, is_served) = observed::evaluate(world, topology, attempt, entrance);
+        decisions.push(decision(world, &outcome.policies));
+        served.extend(is_served.then_some(index));
+    }
     let mut rules = BTreeSet::new();
     for policy in world.policy.rulebook().enforced_policies().filter(|policy| is_observable(world, policy)) {
         for direction in Direction::ALL {
@@ -166,7 +160,12 @@ fn evaluate_in(
             );
         }
     }
-    Evaluation { decisions, rules: rules.into_iter().collect() }
+    Evaluation {
+        decisions,
+        served,
+        has_host_endpoints: !world.policy.hosts().all().is_empty(),
+        rules: rules.into_iter().collect(),
+    }
 }
 
 /// Returns false for policies that may decide about HTTP requests or about nodes' own traffic, which the log lacks.

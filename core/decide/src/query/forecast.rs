@@ -1,12 +1,17 @@
 //! Analyzes the effect of policies: what a proposed change would do, which rules are ineffective, and which connections
 //! are allowed.
 
+mod classes;
+mod comparison;
+mod forwarded;
+mod services;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_api::verb::{End, EndingConnection, GraphEdge, GraphFocus, LintRow, VerdictChange};
 use tartan_dataplane::Connection;
-use tartan_model::{Cidr, Direction, Family, ProtocolNumber, Verdict};
+use tartan_model::{Cidr, Direction, Family, ProtocolNumber};
 use tartan_policy::analysis::{
     Party, differences_with_open_ports, graph, groups_left_out, lint, name_sample_addresses, unmatched,
 };
@@ -16,8 +21,10 @@ use tartan_policy::form::PolicyId;
 use crate::World;
 use crate::lookups::{self, Age};
 use crate::policy::failsafe;
+use crate::query::evaluation::{Attempt, observed};
 use crate::query::topology::TopologySnapshot;
-use crate::query::{forwarding, policies, survey, topology};
+use crate::query::{policies, survey, topology};
+use comparison::Comparison;
 
 const MAX_LISTED_CONNECTIONS: usize = 10_000;
 
@@ -39,24 +46,31 @@ impl Forecast {
     pub fn new(before: &World, after: &World, connections: &[Connection]) -> Forecast {
         let open_before = |node: &str, direction, family| open_ports(before, node, direction, family);
         let open_after = |node: &str, direction, family| open_ports(after, node, direction, family);
-        let is_same_topology = topology::snapshot(before) == topology::snapshot(after);
-        let (differences, address_names) = survey::survey(before, |old| {
+        let mut comparison = Comparison::new([before, after]);
+        let is_same_topology = comparison.is_same_topology();
+        let (differences, mut address_names, mut parties) = survey::survey(before, |old| {
             survey::survey(after, |new| {
                 let differences =
                     differences_with_open_ports(old, new, [&open_before, &open_after], is_same_topology);
-                (differences, name_sample_addresses(&[old, new]))
+                (differences, name_sample_addresses(&[old, new]), classes::parties([old, new]))
             })
         });
+        let mut warnings = differences.warnings();
+        warnings.extend(services::unpredicted([before, after]));
+        warnings.extend(forwarded::unpredicted([before, after]));
+        forwarded::compare(&mut comparison, &parties);
+        warnings.extend(comparison.finish_part("connections that nodes forward"));
+        services::add_source_ranges(&comparison, &mut parties, &mut address_names);
+        services::compare(&mut comparison, &parties);
+        warnings.extend(comparison.finish_part("connections through Services"));
+
         let rule_name = |policy: &PolicyId, rule| policies::rule_name(after, policy, rule);
+        let changes = differences.changes.into_iter().chain(comparison.into_changes());
         Forecast {
-            verdicts: differences
-                .changes
-                .iter()
-                .map(|change| change.row(&rule_name, &address_names))
-                .collect(),
+            verdicts: changes.map(|change| change.row(&rule_name, &address_names)).collect(),
             connections: ending_connections(before, after, connections),
             skipped_groups: differences.left_out,
-            warnings: differences.warnings(),
+            warnings,
         }
     }
 }
@@ -133,12 +147,9 @@ fn denying_step(world: &World, topology: &TopologySnapshot, connection: &Connect
     let (port, client_port) = (server.port(), client.port());
     let flow = Flow { client: client.ip(), server: server.ip(), protocol, port, client_port };
     let flow = world.policy.aliases().evaluated(flow);
-    let (explanation, _) =
-        policies::explain_policies(world, topology, &flow, &lookups::names(world, &flow, Age::Established));
-    if explanation.verdict == Verdict::Deny {
-        return explanation.decisive;
-    }
-    forwarding::denying_node(world, topology, &flow, &flow).and_then(|(_, explanation)| explanation.decisive)
+    let names = lookups::names(world, &flow, Age::Established);
+    let (outcome, _) = observed::evaluate(world, topology, Attempt::new(flow, &names), None);
+    if outcome.is_denied() { outcome.policies.decisive } else { None }
 }
 
 /// Returns a node's failsafe ports that are open to all addresses, as (protocol, first port, last port).

@@ -10,36 +10,18 @@ use tartan_policy::form::{Kind, PolicyId};
 use crate::World;
 use crate::query::topology::Topology;
 
-/// Evaluates the client's egress policies and the server's ingress policies. If one or both are skipped, also returns
-/// the reason. `names` are those by which the client has looked up the server.
-pub(crate) fn explain_policies(
+/// Evaluates the client's egress policies and the server's ingress policies. `names` are those by which the client has
+/// looked up the server.
+pub(crate) fn of_both_ends(
     world: &World,
     topology: &impl Topology,
     flow: &Flow,
     names: &[DomainName],
-) -> (Explanation, Option<&'static str>) {
-    let (directions, exemption) = topology.evaluated_directions(flow);
-    let sides = directions
-        .into_iter()
-        .map(|side| world.policy.rulebook().explain_side(&topology.flow_at(side, flow), side, names));
-    (combine(sides), exemption)
-}
-
-/// Combines the results of consecutive evaluations, up to the first denial.
-pub(crate) fn combine(results: impl IntoIterator<Item = Explanation>) -> Explanation {
-    let mut all = Explanation {
-        verdict: Verdict::Allow,
-        decisive: None,
-        steps: Vec::new(),
-        allowed_requests: Vec::new(),
-    };
-    for result in results {
-        all.steps.extend(result.steps);
-        all.allowed_requests.extend(result.allowed_requests);
-        all.decisive = result.decisive.or(all.decisive);
-        if result.verdict == Verdict::Deny {
-            all.verdict = Verdict::Deny;
-            break;
+) -> Explanation {
+    let mut all = Explanation::allowed();
+    for side in topology.evaluated_directions(flow).0 {
+        if all.verdict == Verdict::Allow {
+            all.append(world.policy.rulebook().explain_side(&topology.flow_at(side, flow), side, names));
         }
     }
     all

@@ -54,7 +54,8 @@ pub(crate) fn address_pairs(world: &World, query: &Explain) -> Result<Vec<(IpAdd
         let mut pairs: Vec<(IpAddr, IpAddr)> = Vec::new();
         for to in targets.iter().copied().filter(is_of_family) {
             let node_source = match &query.source {
-                Party::Node(name) => addresses::pod_source(world, name, to),
+                Party::Node(name) => addresses::node_named(world, name.as_str())
+                    .and_then(|node| addresses::pod_source(world, &node, to)),
                 Party::Pod(_) | Party::Address(_) | Party::Name(_) => None,
             };
             match node_source {

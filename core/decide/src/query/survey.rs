@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_model::NodeId;
+use tartan_model::{Family, Node, NodeId};
 use tartan_objects::object::PolicyObjectKind;
 use tartan_policy::analysis::{Party, Survey};
 
@@ -48,7 +48,10 @@ fn all_parties(world: &World) -> Vec<Party> {
         world.peers.with_local(&world.local).map(|node| (node.id, node.name.to_string())).collect();
     let nodes = world.peers.with_local(&world.local).map(|node| {
         let name = node.name.to_string();
-        (format!("node:{name}"), Some(name), host_links::addresses_of_node(world.policy_inputs(), &node))
+        let mut own = host_links::addresses_of_node(world.policy_inputs(), &node);
+        // A party's last address is its source towards pods. Without an overlay, that is the uplink's address.
+        own.extend(Family::ALL.into_iter().filter_map(|family| source_to_pods(world, &node, family)));
+        (format!("node:{name}"), Some(name), own)
     });
     let mut parties: BTreeMap<String, Party> = BTreeMap::new();
     for (name, node, addresses) in pods.chain(nodes) {
@@ -66,6 +69,14 @@ fn all_parties(world: &World) -> Vec<Party> {
     });
     let others: Vec<Party> = others.collect();
     parties.into_values().chain(others).collect()
+}
+
+/// Returns the address with which a node connects to the pods of the first other node that has a block.
+fn source_to_pods(world: &World, node: &Node, family: Family) -> Option<IpAddr> {
+    let others = world.peers.iter().map(|peer| peer.id).chain([world.local.id()]).filter(|id| *id != node.id);
+    let (_, block) =
+        others.flat_map(|id| world.ipam.owned_by(&id)).find(|(_, block)| block.family() == family)?;
+    addresses::pod_source(world, node, block.first())
 }
 
 /// Returns a copy of the World in which staged policies are enforced, or `None` if they would change nothing.

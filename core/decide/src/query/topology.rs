@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_dataplane::policy::{Direction, FailsafeRule, Stage};
+use tartan_dataplane::policy::{Direction, FailsafeRule};
 use tartan_model::{Family, NodeId};
 use tartan_objects::network::Network;
 use tartan_policy::analysis::EvaluatedEnds;
@@ -25,6 +25,16 @@ pub(crate) trait Topology {
 
     /// Returns the node that has this address as one of its own.
     fn node_with_address(&self, address: IpAddr) -> Option<NodeId>;
+
+    /// Returns the node of the pod at this address, or `None` if the address is a node's own or outside the cluster.
+    fn node_of_pod(&self, address: IpAddr) -> Option<NodeId> {
+        Some(self.locate_pod(address)?.0)
+    }
+
+    /// Returns the node that has an address, itself or in one of its pods.
+    fn node_at(&self, address: IpAddr) -> Option<NodeId> {
+        self.node_of_pod(address).or_else(|| self.node_with_address(address))
+    }
 
     /// Returns true if one of the node's failsafe rules matches the flow in this direction.
     fn is_failsafe(&self, node: NodeId, direction: Direction, flow: &Flow) -> bool;
@@ -159,6 +169,10 @@ impl Topology for TopologySnapshot {
 }
 
 impl Topology for World {
+    fn node_of_pod(&self, address: IpAddr) -> Option<NodeId> {
+        addresses::node_at(self, address).filter(|_| !addresses::is_node_address(self, address))
+    }
+
     fn locate_pod(&self, address: IpAddr) -> Option<(NodeId, bool)> {
         let node = addresses::node_of(self, address)?;
         let network = addresses::network_containing(self, address);
@@ -182,8 +196,8 @@ impl Topology for World {
     }
 
     fn has_forwarding_policies(&self) -> bool {
-        let is_forwarding = |policy: &Policy| policy.stages.iter().any(|stage| *stage != Stage::Local);
-        !self.policy.hosts().all().is_empty() && self.policy.rulebook().enforced_policies().any(is_forwarding)
+        !self.policy.hosts().all().is_empty()
+            && self.policy.rulebook().enforced_policies().any(Policy::applies_to_forwarding)
     }
 
     fn masquerade_address(&self, node: NodeId, client: IpAddr, server: IpAddr) -> Option<IpAddr> {

@@ -195,3 +195,21 @@ fn pod_connections_to_any_address_of_own_node_are_not_cut() {
     let servers: Vec<String> = ending.iter().map(|it| it.to.address.to_string()).collect();
     assert_eq!(servers, ["198.51.100.2"]);
 }
+
+#[test]
+fn a_rule_for_one_source_port_is_listed() {
+    let policy = |rules: &str| {
+        object(
+            "GlobalNetworkPolicy",
+            &format!("selector: is == 'host', types: [Ingress], ingress: [{rules}]"),
+        )
+    };
+    let (mut before, mut after) = (open_node(), open_node());
+    apply_batch(&mut before, [policy("")]);
+    apply_batch(&mut after, [policy("{action: Allow, protocol: TCP, source: {ports: [53]}}")]);
+    let rows = Forecast::new(&before, &after, &[]).verdicts;
+    assert!(
+        !rows.is_empty() && rows.iter().all(|row| row.source_port == Some(53) && row.ports == CLOSED),
+        "{rows:?}"
+    );
+}

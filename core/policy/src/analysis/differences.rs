@@ -15,8 +15,13 @@ use super::samples::{self, NameSample};
 use super::sides::{Outcome, ResultPool, SideResults, Sides};
 use super::spans::{add_range, overlay};
 use super::{Change, DecidingRule, Differences, EvaluatedEnds, OpenPorts, Party, Survey};
+use crate::Rulebook;
 use crate::engine::Key;
+use crate::explain::DEFAULT_CLIENT_PORT;
 use crate::ranges::{merge_ranges, without};
+
+/// Maximum number of client ports besides the usual one. Each repeats the whole comparison.
+const MAX_CLIENT_PORTS: usize = 8;
 
 /// Port ranges of one protocol where the verdict or the allowed HTTP requests change. `C` represents the allowed
 /// requests, and `D` the rule that decides after the change.
@@ -51,8 +56,6 @@ pub fn differences_with_open_ports<K: Key>(
     parties.extend(samples::more_addresses(&[before, after]).into_iter().map(sample));
     let surveys = [before, &Survey { parties: &parties, ..*after }];
     let mut found = Differences::default();
-    let of_families =
-        Family::ALL.map(|family| rows_for_family(&surveys, open, same_ends, family, &mut found));
     let change = |Row { to, from, result }| {
         let Changed { protocol, ports, before, after, by } = result;
         let ((before, calls_before), (after, calls_after)) = (before, after);
@@ -61,6 +64,7 @@ pub fn differences_with_open_ports<K: Key>(
             to,
             protocol,
             ports,
+            client_port: None,
             before,
             after,
             requests_before: calls_before,
@@ -68,7 +72,23 @@ pub fn differences_with_open_ports<K: Key>(
             decided_by: by,
         }
     };
-    Differences { changes: merge_families(of_families).into_iter().map(change).collect(), ..found }
+    let mut compare = |client_port| {
+        let rows = Family::ALL
+            .map(|family| rows_for_family(&surveys, open, same_ends, family, client_port, &mut found));
+        Vec::from_iter(merge_families(rows).into_iter().map(change))
+    };
+    let mut changes = compare(DEFAULT_CLIENT_PORT);
+    let mut ports =
+        Rulebook::joint_criteria([before.rulebook, after.rulebook]).other_client_ports(after.rulebook);
+    let skipped_client_ports = ports.split_off(ports.len().min(MAX_CLIENT_PORTS));
+    for port in ports {
+        for other in compare(port) {
+            if !changes.iter().any(|usual| usual.covers(&other)) {
+                changes.push(Change { client_port: Some(port), ..other });
+            }
+        }
+    }
+    Differences { changes, skipped_client_ports, ..found }
 }
 
 type ChangedRow = Row<Changed<Vec<String>, DecidingRule>>;
@@ -79,6 +99,7 @@ fn rows_for_family<K: Key>(
     open: [OpenPorts<'_>; 2],
     same_ends: bool,
     family: Family,
+    client_port: u16,
     found: &mut Differences,
 ) -> Vec<ChangedRow> {
     let groups = Groups::of(surveys, family);
@@ -90,8 +111,8 @@ fn rows_for_family<K: Key>(
     let outside = after.rulebook.sample_addresses().into_iter().find(|it| Family::of(*it) == family);
     let was_open = |node: &str, direction| was_open(node, direction, family);
     let will_be_open = |node: &str, direction| will_be_open(node, direction, family);
-    let before = Sides::of((before, 0), &groups, &protocols, &was_open, &names, &mut pool);
-    let after = Sides::of((after, 1), &groups, &protocols, &will_be_open, &names, &mut pool);
+    let before = Sides::of((before, 0), &groups, &protocols, &was_open, &names, client_port, &mut pool);
+    let after = Sides::of((after, 1), &groups, &protocols, &will_be_open, &names, client_port, &mut pool);
     let mut comparison = Comparison { pool, cache: HashMap::new(), changed: Interner::default() };
     let mut pairs = Pairs::default();
     let masquerading_nodes = masquerading_nodes(&groups, [&before, &after]);

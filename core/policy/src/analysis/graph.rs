@@ -12,6 +12,7 @@ use super::sides::{ResultPool, SideResults, Sides};
 use super::spans::add_range;
 use super::{Edge, EvaluatedEnds, Survey, name_sample_addresses};
 use crate::engine::Key;
+use crate::explain::DEFAULT_CLIENT_PORT;
 
 /// If more client groups than this have the same access to a server, they are merged into one edge.
 const MAX_SEPARATE_CLIENTS: usize = 20;
@@ -65,7 +66,8 @@ fn rows_for_family<K: Key>(survey: &Survey<'_, K>, family: Family) -> Vec<Row<Al
     let groups = Groups::of(&surveys, family);
     let protocols = protocols(&surveys, family);
     let mut pool = ResultPool::default();
-    let sides = Sides::of((survey, 0), &groups, &protocols, &|_, _| Vec::new(), &[], &mut pool);
+    let sides =
+        Sides::of((survey, 0), &groups, &protocols, &|_, _| Vec::new(), &[], DEFAULT_CLIENT_PORT, &mut pool);
     let mut cache: HashMap<SideResults, Vec<usize>> = HashMap::new();
     let mut allowed: Interner<Allowed> = Interner::default();
     let mut pairs = Pairs::default();

@@ -15,7 +15,7 @@ use crate::ports::{ICMP, WITH_PORTS};
 /// Maximum number of names listed for one group.
 pub(super) const MAX_LISTED_NAMES: usize = 20;
 /// Separates a DNS name from a sample address, if a change applies only where the name has such an address.
-pub(super) const AT: &str = " at ";
+pub const AT: &str = " at ";
 
 /// Returns a rule's name and the file location of its policy.
 pub type RuleNames<'a> = &'a dyn Fn(&PolicyId, Option<usize>) -> RuleName;
@@ -28,6 +28,7 @@ impl Change {
             to: group(&self.to, words),
             protocol: ProtocolNumber(self.protocol).word(),
             ports: format_ports(self.protocol, &self.ports),
+            source_port: self.client_port,
             before: self.before,
             after: self.after,
             calls_before: self.requests_before.clone(),
@@ -80,7 +81,7 @@ fn group(names: &[String], words: &AddressNames) -> PartyGroup {
     names.dedup();
     PartyGroup {
         count: names.len() as u64,
-        namespace: namespace.map(str::to_owned),
+        namespace: namespace.filter(|it| !it.contains(':')).map(str::to_owned),
         names: names.into_iter().take(MAX_LISTED_NAMES).collect(),
     }
 }

@@ -13,14 +13,14 @@ use super::rows::MAX_LISTED_NAMES;
 use crate::engine::Key;
 use crate::labels::POOLS;
 use crate::ranges::Point;
-use crate::rulebook::AddressSignature;
+use crate::rulebook::{AddressSignature, Rulebook};
 
 /// The label that replaces `*` in a sample name. No real name has it (RFC 1123, section 2.1).
 const ANY_LABEL: &str = "-";
 
-/// Returns addresses in the ranges that the surveys together treat differently from all their sample addresses. A survey has
-/// only one sample for each network set.
-pub(super) fn more_addresses<K: Key>(surveys: &[&Survey<'_, K>]) -> Vec<IpAddr> {
+/// Returns addresses in the ranges that the surveys together treat differently from all their sample addresses, and in the
+/// first ranges of each network set. A survey has only one sample for each set.
+pub fn more_addresses<K: Key>(surveys: &[&Survey<'_, K>]) -> Vec<IpAddr> {
     if surveys.len() < 2 {
         return Vec::new();
     }
@@ -35,10 +35,12 @@ pub(super) fn more_addresses<K: Key>(surveys: &[&Survey<'_, K>]) -> Vec<IpAddr> 
     }
     let known: BTreeSet<Vec<AddressSignature>> = samples.difference(&taken).copied().map(signature).collect();
     let mut boundaries = BTreeSet::new();
+    let mut range_starts = BTreeSet::new();
     for survey in surveys {
         boundaries.extend(survey.rulebook.sample_addresses());
         let sets = survey.rulebook.engine().sets().filter(|set| set.backends.as_deref() != Some(POOLS));
         for (first, last) in sets.flat_map(|set| set.addresses.iter()) {
+            range_starts.insert(first);
             boundaries.extend([first].into_iter().chain(last.following()));
         }
     }
@@ -47,7 +49,7 @@ pub(super) fn more_addresses<K: Key>(surveys: &[&Survey<'_, K>]) -> Vec<IpAddr> 
         let is_free = |address: &IpAddr| !address.is_unspecified() && !taken.contains(address);
         let Some(address) = successors(Some(boundary), |it| it.following()).find(is_free) else { continue };
         let class = signature(address);
-        if !known.contains(&class) {
+        if !known.contains(&class) || range_starts.contains(&address) && !samples.contains(&address) {
             let members = classes.entry(class).or_default();
             members.extend((members.len() <= MAX_LISTED_NAMES).then_some(address));
         }
@@ -64,28 +66,39 @@ pub(super) struct NameSample {
 
 /// Returns the sample names of all groups. Rules by name can only allow, so a name that matches several patterns needs no
 /// sample of its own.
-pub(super) fn names<K: Key>(surveys: &[&Survey<'_, K>], groups: &Groups<'_>) -> Vec<NameSample> {
+pub(super) fn names<'s, K: Key>(surveys: &[&Survey<'s, K>], groups: &Groups<'_>) -> Vec<NameSample> {
     let mut all = Vec::new();
     for client in 0..groups.count() {
         let Some(group) = groups.get(client).filter(|group| group.kind == Kind::Pod) else { continue };
-        let mut conditions = BTreeSet::new();
-        for (number, survey) in surveys.iter().enumerate() {
-            let engine = survey.rulebook.engine();
-            let pods =
-                group.address(number, false).into_iter().flat_map(|address| engine.endpoints_at(address));
-            for policy in pods.flat_map(|(slot, _)| engine.policies_of_pod(slot, Direction::Egress)) {
-                conditions.extend(policy.all_rules().flat_map(|rule| rule.names()).cloned());
-            }
-        }
-        let patterns: BTreeSet<&DomainPattern> = conditions.iter().flat_map(|it| it.patterns()).collect();
-        let mut classes: BTreeMap<Vec<bool>, NameSample> = BTreeMap::new();
-        for pattern in patterns {
-            let Ok(name) = pattern.as_str().replace('*', ANY_LABEL).parse() else { continue };
-            let class = conditions.iter().map(|it| it.has_name(slice::from_ref(&name))).collect();
-            let sample = classes.entry(class).or_insert(NameSample { client, name, patterns: Vec::new() });
-            sample.patterns.push(pattern.to_string());
-        }
-        all.extend(classes.into_values());
+        let in_survey = |(number, survey): (usize, &&Survey<'s, K>)| {
+            Some((survey.rulebook, group.address(number, false)?))
+        };
+        let samples = sample_names(surveys.iter().enumerate().filter_map(in_survey));
+        all.extend(samples.into_iter().map(|(name, patterns)| NameSample { client, name, patterns }));
     }
     all
+}
+
+/// Returns the sample names of one pod, each with the patterns that it stands for. `versions` has the pod's address in each
+/// rulebook.
+pub fn sample_names<'a, K: Key + 'a>(
+    versions: impl IntoIterator<Item = (&'a Rulebook<K>, IpAddr)>,
+) -> Vec<(DomainName, Vec<String>)> {
+    let mut conditions = BTreeSet::new();
+    for (rulebook, address) in versions {
+        let engine = rulebook.engine();
+        let pods = engine.endpoints_at(address).filter(|(_, endpoint)| !endpoint.is_host());
+        for policy in pods.flat_map(|(slot, _)| engine.policies_of_pod(slot, Direction::Egress)) {
+            conditions.extend(policy.all_rules().flat_map(|rule| rule.names()).cloned());
+        }
+    }
+    let patterns: BTreeSet<&DomainPattern> = conditions.iter().flat_map(|it| it.patterns()).collect();
+    let mut classes: BTreeMap<Vec<bool>, (DomainName, Vec<String>)> = BTreeMap::new();
+    for pattern in patterns {
+        let Ok(name) = pattern.as_str().replace('*', ANY_LABEL).parse() else { continue };
+        let class = conditions.iter().map(|it| it.has_name(slice::from_ref(&name))).collect();
+        let (_, members) = classes.entry(class).or_insert((name, Vec::new()));
+        members.push(pattern.to_string());
+    }
+    classes.into_values().collect()
 }

@@ -11,7 +11,6 @@ use super::samples::NameSample;
 use super::spans::{Span, first_port, marked, overlay, push};
 use super::{DecidingRule, EvaluatedEnds, Survey};
 use crate::engine::Key;
-use crate::explain::DEFAULT_CLIENT_PORT;
 use crate::form::Action;
 
 /// The verdict for a connection, with the rule that decided it.
@@ -61,6 +60,7 @@ impl Sides {
         protocols: &BTreeSet<u8>,
         open: &NodePorts<'_>,
         names: &[NameSample],
+        client_port: u16,
         pool: &mut ResultPool,
     ) -> Sides {
         let default_allow =
@@ -83,7 +83,7 @@ impl Sides {
             let evaluate_class = |Representative { group: other, ports, .. }: &Representative| {
                 let mut spans = Vec::new();
                 for &(protocol, first, last) in ports {
-                    let traffic = (protocol, first, DEFAULT_CLIENT_PORT);
+                    let traffic = (protocol, first, client_port);
                     let value = evaluator.evaluate((own_group, direction), *other, traffic).map_or(
                         default_allow,
                         |explanation| {

@@ -9,6 +9,7 @@ use tartan_model::{Cidr, Family, Name};
 
 use super::Rulebook;
 use crate::engine::{Key, MeshRole};
+use crate::flow::DEFAULT_CLIENT_PORT;
 use crate::form::{Endpoint, NamedPort, PeerMatch, Policy, PortSet, Ports, Tier, Traffic};
 use crate::index::{Index, SelectorId};
 use crate::labels::{EndpointLabels, POOLS};
@@ -38,7 +39,7 @@ pub struct AddressSignature {
 
 /// All properties of an endpoint that rules can match on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct EndpointSignature {
+pub struct EndpointSignature {
     selectors: Vec<SelectorId>,
     ports: Vec<NamedPort>,
     profiles: Vec<Name>,
@@ -47,7 +48,7 @@ struct EndpointSignature {
 
 /// The selectors, address ranges, ports and protocols that the rules use.
 #[derive(Debug, Default)]
-pub(super) struct MatchCriteria {
+pub struct MatchCriteria {
     selectors: Index,
     /// Sorted boundaries of the rules' CIDRs: each first address, and the address after each last one.
     boundaries: Vec<IpAddr>,
@@ -59,7 +60,7 @@ pub(super) struct MatchCriteria {
 }
 
 impl MatchCriteria {
-    fn of<'a>(policies: impl Iterator<Item = &'a Policy>) -> MatchCriteria {
+    pub fn of<'a>(policies: impl Iterator<Item = &'a Policy>) -> MatchCriteria {
         let mut all = MatchCriteria::default();
         let mut nets: BTreeSet<Cidr> = BTreeSet::new();
         for policy in policies {
@@ -92,6 +93,66 @@ impl MatchCriteria {
         all
     }
 
+    /// Returns the properties of an address that these rules can match on.
+    pub fn address_signature<K: Key>(&self, rulebook: &Rulebook<K>, address: IpAddr) -> AddressSignature {
+        let (mut pods, mut hosts) = (Vec::new(), Vec::new());
+        for (slot, endpoint) in rulebook.engine.endpoints_at(address) {
+            let Some(labels) = rulebook.engine.labels_of(slot) else { continue };
+            let alike = if endpoint.is_host() { &mut hosts } else { &mut pods };
+            alike.push(self.endpoint_signature(endpoint, &labels, rulebook.engine.mesh_role(endpoint)));
+        }
+        pods.sort_unstable();
+        hosts.sort_unstable();
+        let occupant = rulebook.engine.occupant(address, None);
+        let sets = occupant.sets.iter().flat_map(|(_, labels)| self.selectors.selectors_matching(labels));
+        let sets = sets.collect::<BTreeSet<SelectorId>>().into_iter().collect();
+        let interval = self.boundaries.partition_point(|edge| *edge <= address);
+        AddressSignature { family: Family::of(address), pods, hosts, sets, interval }
+    }
+
+    /// Returns the properties of a host endpoint, which may have no address.
+    pub fn host_signature<K: Key>(&self, rulebook: &Rulebook<K>, key: &K) -> Option<EndpointSignature> {
+        let engine = &rulebook.engine;
+        let (slot, endpoint) = engine.with_slot(key)?;
+        Some(self.endpoint_signature(endpoint, &engine.labels_of(slot)?, engine.mesh_role(endpoint)))
+    }
+
+    /// Splits all server ports into ranges that the rules treat alike, as (protocol, first port, last port). The `extra` ranges
+    /// also count.
+    pub fn server_ports<K: Key>(
+        &self,
+        rulebook: &Rulebook<K>,
+        family: Family,
+        extra: &[(u8, u16, u16)],
+    ) -> Vec<(u8, u16, u16)> {
+        let [icmp, icmpv6] = ICMP;
+        let mut protocols = BTreeSet::from_iter(self.protocols.iter().copied().chain(WITH_PORTS).chain(ICMP));
+        protocols.remove(if family == Family::Ipv4 { &icmpv6 } else { &icmp });
+        let mut all = Vec::new();
+        for protocol in protocols {
+            let mut ranges =
+                Vec::from_iter(extra.iter().filter(|it| it.0 == protocol).map(|it| (it.1, it.2)));
+            for traffic in self.traffic.iter().filter(|traffic| traffic.protocol == protocol) {
+                ranges.extend(rulebook.port_ranges(&traffic.server, protocol));
+            }
+            let starts = range_starts(&ranges, u16::from(WITH_PORTS.contains(&protocol)));
+            let ends = starts.iter().skip(1).map(|next| next - 1).chain([u16::MAX]);
+            all.extend(starts.iter().zip(ends).map(|(first, last)| (protocol, *first, last)));
+        }
+        all
+    }
+
+    /// Returns one client port for each class of ports that the rules treat differently from the usual one.
+    pub fn other_client_ports<K: Key>(&self, rulebook: &Rulebook<K>) -> Vec<u16> {
+        let sets = BTreeSet::from_iter(self.traffic.iter().map(|it| (&it.client, it.protocol)));
+        let ranges =
+            Vec::from_iter(sets.into_iter().flat_map(|(set, protocol)| rulebook.port_ranges(set, protocol)));
+        let class =
+            |port: &u16| Vec::from_iter(ranges.iter().map(|(first, last)| (first..=last).contains(&port)));
+        let mut known = BTreeSet::from([class(&DEFAULT_CLIENT_PORT)]);
+        range_starts(&ranges, 1).into_iter().filter(|port| known.insert(class(port))).collect()
+    }
+
     fn add(&mut self, remote: &PeerMatch) {
         for selector in remote.selector.iter().chain(&remote.not_selector) {
             self.selectors.acquire(selector, |_| None);
@@ -121,20 +182,12 @@ impl<K: Key> Rulebook<K> {
 
     /// Returns the properties of an address that rules can match on.
     pub fn address_signature(&self, address: IpAddr) -> AddressSignature {
-        let all = self.criteria();
-        let (mut pods, mut hosts) = (Vec::new(), Vec::new());
-        for (slot, endpoint) in self.engine.endpoints_at(address) {
-            let Some(labels) = self.engine.labels_of(slot) else { continue };
-            let alike = if endpoint.is_host() { &mut hosts } else { &mut pods };
-            alike.push(all.endpoint_signature(endpoint, &labels, self.engine.mesh_role(endpoint)));
-        }
-        pods.sort_unstable();
-        hosts.sort_unstable();
-        let occupant = self.engine.occupant(address, None);
-        let sets = occupant.sets.iter().flat_map(|(_, labels)| all.selectors.selectors_matching(labels));
-        let sets = sets.collect::<BTreeSet<SelectorId>>().into_iter().collect();
-        let interval = all.boundaries.partition_point(|edge| *edge <= address);
-        AddressSignature { family: Family::of(address), pods, hosts, sets, interval }
+        self.criteria().address_signature(self, address)
+    }
+
+    /// Returns the criteria of all rules in several rulebooks, whose signatures can then be compared.
+    pub fn joint_criteria(all: [&Rulebook<K>; 2]) -> MatchCriteria {
+        MatchCriteria::of(all.iter().flat_map(|it| it.engine.enforced_policies().chain(it.engine.profiles())))
     }
 
     /// Returns up to 10,000 sample addresses: one per family for each network set, one for each range that rules
@@ -187,21 +240,31 @@ impl<K: Key> Rulebook<K> {
         let protocols = all.protocols.iter().copied().chain(WITH_PORTS);
         let mut by_protocol: BTreeMap<u8, Vec<(u16, u16)>> = protocols.map(|it| (it, Vec::new())).collect();
         for Traffic { protocol, server, .. } in &all.traffic {
-            let of_protocol = by_protocol.entry(*protocol).or_default();
-            for ports in ports_of(server) {
-                match ports {
-                    // A range that covers all ports does not distinguish any.
-                    Ports::Range(0, u16::MAX) => {}
-                    Ports::Range(first, last) => of_protocol.push((*first, *last)),
-                    Ports::Named(name) => {
-                        let ports = self.engine.ports_named(name, *protocol).into_iter();
-                        of_protocol.extend(ports.map(|port| (port, port)));
-                    }
-                }
-            }
+            by_protocol.entry(*protocol).or_default().extend(self.port_ranges(server, *protocol));
         }
         by_protocol.into_iter().flat_map(|(protocol, ranges)| split_port_ranges(protocol, ranges)).collect()
     }
+
+    /// Returns the ranges that a set of ports mentions.
+    fn port_ranges(&self, set: &PortSet, protocol: u8) -> Vec<(u16, u16)> {
+        let mut ranges = Vec::new();
+        for ports in ports_of(set) {
+            match ports {
+                // A range that covers all ports does not distinguish any.
+                Ports::Range(0, u16::MAX) => {}
+                Ports::Range(first, last) => ranges.push((*first, *last)),
+                Ports::Named(name) => ranges
+                    .extend(self.engine.ports_named(name, protocol).into_iter().map(|port| (port, port))),
+            }
+        }
+        ranges
+    }
+}
+
+/// Returns `lowest`, and each higher port at which a range starts or has ended.
+fn range_starts(ranges: &[(u16, u16)], lowest: u16) -> BTreeSet<u16> {
+    let boundaries = ranges.iter().flat_map(|(first, last)| [Some(*first), last.checked_add(1)]).flatten();
+    boundaries.filter(|port| *port > lowest).chain([lowest]).collect()
 }
 
 fn ports_of(set: &PortSet) -> impl Iterator<Item = &Ports> {

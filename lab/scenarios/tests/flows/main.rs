@@ -12,6 +12,7 @@ mod browser;
 mod changes;
 mod commands;
 mod default_deny;
+mod incident;
 mod load;
 mod mock_agent;
 mod outcomes;

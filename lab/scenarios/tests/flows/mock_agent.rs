@@ -192,6 +192,7 @@ pub(crate) fn add_connection(report: &mut FlowReport, parties: [usize; 2], port:
     let latest = ConnectionKey { protocol: 6, client, server };
     report.sums.push(Sum {
         other_names: [].into(),
+        frontends: [].into(),
         parties,
         decision,
         crossing: Crossing::Local,

@@ -245,7 +245,7 @@ fn a_database_that_refuses_or_ignores_connections_shows_within_ten_seconds() {
 }
 
 /// Writes a screenshot to `target/screenshots`, for review.
-fn screenshot(browser: &mut Browser, name: &str) {
+pub(crate) fn screenshot(browser: &mut Browser, name: &str) {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("screenshots");
     std::fs::create_dir_all(&directory).unwrap();
     browser.move_mouse_away();

@@ -1,14 +1,15 @@
-//! Compares `tartan explain` with real connections from pods, nodes and outside, under random policies.
+//! Compares `tartan explain` and `tartan plan` with real connections from pods, nodes and outside, under random policies.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::rpc::Request;
-use tartan_model::{Family, ProtocolNumber};
+use tartan_api::verb::VerdictChange;
+use tartan_model::{Cidr, Family, ProtocolNumber};
 use tartan_netlab::agent;
 use tartan_scenarios::lookups::{
     DENIED_TIMEOUT, RESOLVER, RESOLVER_V6, Stub, only_names, serve_echo, server_address,
@@ -16,6 +17,7 @@ use tartan_scenarios::lookups::{
 use tartan_scenarios::policies::apply;
 use tartan_scenarios::{Lab, SeededRng, calls, inside};
 
+use crate::planned::{Target, lists, plan};
 use crate::random_policies::{Generator, calico};
 use crate::testbed::*;
 
@@ -28,6 +30,7 @@ struct Connection {
     node: &'static str,
     client: Party,
     server: SocketAddr,
+    target: Target,
 }
 
 impl Connection {
@@ -80,52 +83,144 @@ fn lab_with_names(preset: &str) -> Lab {
 }
 
 fn connections(lab: &Lab) -> Vec<Connection> {
-    let mut external = Vec::new();
-    let mut internal: Vec<IpAddr> = PODS.map(|pod| lab.addresses(&format!("default/{pod}"))).concat();
-    internal
-        .extend([1, 2].iter().flat_map(|number| Family::ALL.map(|family| server_address(family, *number))));
+    let mut servers = Vec::new();
+    let mut add =
+        |address: IpAddr, port: u16, target: Target| servers.push((SocketAddr::new(address, port), target));
+    for pod in PODS {
+        for address in lab.addresses(&format!("default/{pod}")) {
+            add(address, PORT, Target::Pod(pod));
+        }
+    }
+    for family in Family::ALL {
+        add(server_address(family, 1), PORT, Target::Outside("h1.a.test"));
+        add(server_address(family, 2), PORT, Target::Outside("*.b.test"));
+    }
     for (service, port) in [("web1", NODE_PORT), ("web2", NODE_PORT + 1)] {
-        external.extend(NODES.into_iter().flat_map(node_ports).map(|node| SocketAddr::new(node.ip(), port)));
-        for key in ["addresses", "external_addresses"] {
-            internal
-                .extend(serde_json::from_value::<Vec<IpAddr>>(row(lab, "n1", service)[key].take()).unwrap());
+        for node in NODES {
+            for address in node_ports(node) {
+                add(address.ip(), port, Target::NodePort { service, node });
+            }
+        }
+        for (key, target) in
+            [("addresses", Target::ClusterIp(service)), ("external_addresses", Target::LoadBalancer(service))]
+        {
+            for address in serde_json::from_value::<Vec<IpAddr>>(row(lab, "n1", service)[key].take()).unwrap()
+            {
+                add(address, PORT, target);
+            }
         }
     }
     let mut all = Vec::new();
-    for server in internal.iter().map(|address| SocketAddr::new(*address, PORT)).chain(external.clone()) {
+    for (server, target) in servers {
         for (pod, node) in PODS.into_iter().zip(NODES) {
             let client = Party::Pod(format!("default/{pod}").parse().unwrap());
-            all.push(Connection { netns: lab.netns(&format!("default_{pod}")), node, client, server });
+            all.push(Connection {
+                netns: lab.netns(&format!("default_{pod}")),
+                node,
+                client,
+                server,
+                target,
+            });
             all.push(Connection {
                 netns: lab.netns(node),
                 node,
                 client: Party::Node(node.parse().unwrap()),
                 server,
+                target,
             });
         }
-    }
-    for server in external {
-        let client = Party::Address(if server.is_ipv4() { RESOLVER } else { RESOLVER_V6 });
-        all.push(Connection { netns: lab.netns("outside"), node: "n3", client, server });
+        if matches!(target, Target::NodePort { .. }) {
+            let client = Party::Address(if server.is_ipv4() { RESOLVER } else { RESOLVER_V6 });
+            all.push(Connection { netns: lab.netns("outside"), node: "n3", client, server, target });
+        }
     }
     all
 }
 
-/// Returns a line for each connection whose explanation is wrong.
-fn disagreements(lab: &Lab, connections: &[Connection]) -> Vec<String> {
+/// Returns whether each connection works, and adds a line to `wrong` if `explain` says otherwise.
+fn try_all(lab: &Lab, connections: &[Connection], wrong: &mut Vec<String>) -> Vec<bool> {
+    // A connection that reuses the ports of an unfinished one would get that one's translation.
+    for node in NODES {
+        lab.on_node(node, &["conntrack", "-F"]);
+    }
     thread::scope(|scope| {
-        let mut checks = Vec::new();
+        let mut attempts = Vec::new();
         for connection in connections {
             let (is_allowed, reason) = connection.explain(lab);
-            checks.push(scope.spawn(move || {
-                let works = connection.works(if is_allowed { calls::TIMEOUT } else { DENIED_TIMEOUT });
-                (works != is_allowed).then(|| {
-                    format!("{} to {}: works: {works}, but: {reason}", connection.client, connection.server)
-                })
-            }));
+            let timeout = if is_allowed { calls::TIMEOUT } else { DENIED_TIMEOUT };
+            attempts.push((connection, is_allowed, reason, scope.spawn(move || connection.works(timeout))));
         }
-        checks.into_iter().filter_map(|check| check.join().unwrap()).collect()
+        let mut results = Vec::new();
+        for (Connection { client, server, .. }, is_allowed, reason, attempt) in attempts {
+            let works = attempt.join().unwrap();
+            if works != is_allowed {
+                wrong.push(format!("explain: {client} to {server}: works: {works}, but: {reason}"));
+            }
+            results.push(works);
+        }
+        results
     })
+}
+
+/// Adds a line to `wrong` for each real change that the rows lack, and for each row about a pod and a Service without one.
+fn check_plan(
+    rows: &[VerdictChange],
+    changed: &[(&Connection, bool)],
+    named: &[Cidr],
+    wrong: &mut Vec<String>,
+) {
+    let is_listed = |row: &VerdictChange, (it, works): &(&Connection, bool)| {
+        (row.after == Verdict::Allow) == *works
+            && lists(row, (&it.client, it.node), it.server, it.target, named)
+    };
+    for change @ (Connection { client, server, .. }, works) in changed {
+        if !rows.iter().any(|row| is_listed(row, change)) {
+            wrong.push(format!("plan: {client} to {server}: works: {works}, but the change is not listed"));
+        }
+    }
+    for row in rows {
+        let is_tried = row.to.names[0].starts_with("service:") && row.from.names[0].starts_with("default/");
+        if is_tried && !changed.iter().any(|change| is_listed(row, change)) {
+            wrong.push(format!("plan: no connection has changed like this: {row:?}"));
+        }
+    }
+}
+
+/// Applies random objects and edits them. Returns the number of real verdicts that the edits have changed.
+fn check_seed(lab: &Lab, seed: u64, failures: &mut Vec<String>) -> usize {
+    let mut generator = Generator(SeededRng::new(seed));
+    let mut objects: Vec<String> =
+        (0..Generator::OBJECTS).map(|number| generator.object(number).to_string()).collect();
+    apply(lab, &objects.join("\n---\n"));
+    let connections = connections(lab);
+    let mut wrong = Vec::new();
+    let mut before = try_all(lab, &connections, &mut wrong);
+    let mut count = 0;
+    for _ in 0..EDITS {
+        let number = generator.0.below(Generator::OBJECTS);
+        let edit = generator.object(number).to_string();
+        let rows = plan(lab, &edit);
+        apply(lab, &edit);
+        let after = try_all(lab, &connections, &mut wrong);
+        let changed = (0..after.len()).filter(|at| before[*at] != after[*at]);
+        let changed = Vec::from_iter(changed.map(|at| (&connections[at], after[at])));
+        let policies = objects.iter().chain([&edit]).filter(|text| !text.contains("LoadBalancer"));
+        let named =
+            Vec::from_iter(policies.flat_map(|text| text.split('"')).filter_map(|word| word.parse().ok()));
+        check_plan(&rows, &changed, &named, &mut wrong);
+        if !wrong.is_empty() {
+            failures.push(format!(
+                "seed {seed}:\n{}\n{}\nedit: {edit}",
+                wrong.join("\n"),
+                objects.join("\n---\n")
+            ));
+            wrong.clear();
+        }
+        count += changed.len();
+        objects[number as usize] = edit;
+        before = after;
+    }
+    count
 }
 
 fn check_seeds(preset: &str, first: u64) {
@@ -143,23 +238,9 @@ fn check_seeds(preset: &str, first: u64) {
     }
     let count: u64 = std::env::var("TARTAN_EXPLAIN_SEEDS").map_or(1, |count| count.parse().unwrap());
     let mut failures = Vec::new();
-    for seed in first..first + count {
-        let mut generator = Generator(SeededRng::new(seed));
-        let mut objects: Vec<Value> =
-            (0..Generator::OBJECTS).map(|number| generator.object(number)).collect();
-        for _ in 0..=EDITS {
-            let text = Vec::from_iter(objects.iter().map(Value::to_string)).join("\n---\n");
-            apply(&lab, &text);
-            let wrong = disagreements(&lab, &connections(&lab));
-            if !wrong.is_empty() {
-                failures.push(format!("seed {seed}:\n{}\n{text}", wrong.join("\n")));
-                break;
-            }
-            let number = generator.0.below(Generator::OBJECTS);
-            objects[number as usize] = generator.object(number);
-        }
-    }
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    let changed: usize = (first..first + count).map(|seed| check_seed(&lab, seed, &mut failures)).sum();
+    println!("{count} seeds changed {changed} real verdicts");
+    assert!(failures.is_empty() && changed > 0, "{}", failures.join("\n"));
 }
 
 #[test]

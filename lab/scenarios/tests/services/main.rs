@@ -11,6 +11,7 @@ mod announcing;
 mod changes;
 mod compose;
 mod explained;
+mod planned;
 mod random_policies;
 mod reports;
 mod testbed;

@@ -60,7 +60,9 @@ impl Generator {
     }
 
     fn service(&mut self, app: &str, node_port: u16) -> Value {
+        let sources = [vec![], vec![], vec![self.pick(&RANGES)]];
         let spec = json!({"type": "LoadBalancer", "selector": {"app": app}, "ipFamilyPolicy": "RequireDualStack",
+            "loadBalancerSourceRanges": self.pick(&sources),
             "externalTrafficPolicy": self.pick(&["Cluster", "Cluster", "Local"]), "ports": [{"port": PORT, "nodePort": node_port}]});
         object("v1", "Service", app, &spec)
     }

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use tartan_api::flows::Decision;
+use tartan_api::explain::Verdict;
+use tartan_api::flows::{Decision, Evaluation};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::EndingConnection;
 use tartan_flows::rows::{DecisionRow, EdgeRow};
@@ -28,6 +29,7 @@ pub(crate) struct Breakage {
     unchecked: usize,
     /// The reason why the check is incomplete.
     gap: Option<String>,
+    has_host_endpoints: bool,
     log: ClusterLog,
 }
 
@@ -46,12 +48,20 @@ impl Breakage {
         let mut preview = Preview::new(&pods.pods, &edges);
         preview.add_replicas(&pods.pods, &edges);
         let assumed = preview.stand_ins.len();
-        let before = pods.ask(&mut preview, Vec::new(), false)?.unwrap_or_default().decisions;
+        let Evaluation { decisions: before, served, .. } =
+            pods.ask(&mut preview, Vec::new(), false)?.unwrap_or_default();
+        let mut has_host_endpoints = false;
         let mut denied = BTreeMap::new();
         for as_staged in
             [staged.then_some(true), (!objects.is_empty()).then_some(false)].into_iter().flatten()
         {
-            if let Some(after) = pods.ask(&mut preview, objects.clone(), as_staged)? {
+            if let Some(mut after) = pods.ask(&mut preview, objects.clone(), as_staged)? {
+                has_host_endpoints |= after.has_host_endpoints;
+                for index in served.difference(&after.served) {
+                    if let Some(decision) = after.decisions.get_mut(*index) {
+                        *decision = Decision::unexplained(Verdict::Deny);
+                    }
+                }
                 denied.extend(preview.newly_denied(&before, after.decisions));
             }
         }
@@ -71,7 +81,7 @@ impl Breakage {
         } else {
             (checked == 0).then(|| "no traffic was observed".into())
         };
-        Ok(Breakage { rows, checked, unchecked, gap, log })
+        Ok(Breakage { rows, checked, unchecked, gap, has_host_endpoints, log })
     }
 
     pub(crate) fn has_staged_policies(&self) -> bool {
@@ -85,6 +95,11 @@ impl Breakage {
         let expired = self.rows.iter().filter_map(|row| expired_lookup(&row.source, &row.destination));
         for message in BTreeSet::from_iter(expired) {
             say(format_args!("warning: {message}"));
+        }
+        if self.has_host_endpoints {
+            say(format_args!(
+                "note: the flow log has only connections of pods; of the nodes' other connections, only open ones are checked"
+            ));
         }
         if self.unchecked > 0 {
             say(format_args!(

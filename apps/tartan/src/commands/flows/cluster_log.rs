@@ -111,6 +111,10 @@ impl ClusterLog {
         self.collected.as_ref().map_or(live, |collected| collected.coverage.sums_since.min(live))
     }
 
+    pub(crate) fn reports(&self) -> &[FlowReport] {
+        &self.reports
+    }
+
     pub(crate) fn has_staged_policies(&self) -> bool {
         self.reports.iter().any(|report| report.has_staged_policies)
     }

@@ -49,7 +49,7 @@ impl CurrentPods<'_> {
     /// Evaluates the policies as if `objects` were applied. Returns the strictest decision for each edge, and all rules.
     pub(crate) fn evaluate(&self, objects: Vec<Object>, edges: &[&Edge]) -> Result<EdgeDecisions> {
         let mut preview = Preview::new(&self.pods, edges);
-        let Evaluation { decisions, rules } = self.ask(&mut preview, objects, false)?.unwrap_or_default();
+        let Evaluation { decisions, rules, .. } = self.ask(&mut preview, objects, false)?.unwrap_or_default();
         Ok((preview.by_edge(decisions), rules))
     }
 
@@ -60,13 +60,10 @@ impl CurrentPods<'_> {
         objects: Vec<Object>,
         staged: bool,
     ) -> Result<Option<Evaluation>> {
-        let (stand_ins, connections) = (preview.stand_ins.clone(), preview.connections.clone());
         let request = Request::EvaluateObserved(EvaluationQuery {
             objects: objects.clone(),
             staged,
-            stand_ins,
-            connections,
-            names: preview.names(),
+            ..preview.query()
         });
         if staged {
             return self.agent.ask_if_known(&request, "cannot evaluate staged policies for observed traffic");
@@ -75,7 +72,7 @@ impl CurrentPods<'_> {
             Err(error) if is_unknown_request(&error) => {
                 preview.remove_stand_ins();
                 self.agent
-                    .ask(&Request::Evaluate { objects, connections: preview.connections.clone() })
+                    .ask(&Request::Evaluate { objects, connections: preview.query().connections })
                     .map(Some)
             }
             answer => answer,

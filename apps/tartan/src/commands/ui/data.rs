@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
+use tartan_api::explain::Verdict;
 use tartan_api::flows::{Condition, FlowQuery, Party, PartyKind};
 use tartan_api::rpc::Request;
 use tartan_api::verb::{ConditionRow, PeerRow, Status};
@@ -15,6 +16,7 @@ use tartan_flows::suggest::full_name;
 use tartan_model::HealthState;
 
 use super::explanation::EdgeExplanation;
+use super::timeline::PageTimeline;
 use crate::client::agent::Agent;
 use crate::client::fleet::Fleet;
 use crate::commands::flows::{
@@ -25,6 +27,10 @@ use crate::commands::flows::{
 const TABLE_ROWS: usize = 100;
 /// A client counts as a hub if it connects to at least this many workloads, and to more than half of all workloads.
 const MIN_HUB_SERVERS: usize = 10;
+/// A denial has ended after this time without an attempt.
+const DENIAL_QUIET_MS: u64 = 60_000;
+/// A denial has ended after this time without an attempt, if the traffic has been allowed since.
+const LIFTED_DENIAL_QUIET_MS: u64 = 5_000;
 
 pub(super) struct Data {
     fleet: Fleet,
@@ -76,6 +82,7 @@ pub(super) struct Traffic {
     flows: Vec<FlowRow>,
     has_more_flows: bool,
     reach: LogCoverage,
+    timeline: Option<PageTimeline>,
 }
 
 #[derive(Serialize)]
@@ -89,6 +96,8 @@ struct PageEdge {
     /// False if staged policies could deny the edge without breaking anything.
     is_needed: bool,
     routine: Option<Routine>,
+    /// The time of the last denied packet, in milliseconds since 1970, if the denial has ended.
+    ended: Option<u64>,
     #[serde(flatten)]
     row: EdgeRow,
 }
@@ -124,7 +133,8 @@ impl Data {
     pub(super) fn traffic(&self, filters: Filters) -> Result<Traffic> {
         let Filters { mut query, search, without_hubs, selection } = filters;
         add_search(&mut query, &search);
-        let mut of_table = FlowQuery { limit: TABLE_ROWS, with_sums: true, ..query.clone() };
+        let mut of_table =
+            FlowQuery { limit: TABLE_ROWS, with_sums: true, with_timeline: true, ..query.clone() };
         if let Some(Selection { workload, port, denied }) = selection {
             of_table.required.extend(workload.map(Condition::Workload));
             (of_table.port, of_table.denied) = (port.or(query.port), denied || query.denied);
@@ -133,7 +143,17 @@ impl Data {
         }
         let log = Arc::new(ClusterLog::read(&self.fleet, &of_table)?);
         *lock(&self.latest) = Some(log.clone());
-        let (edges, mut flows) = (log.edges(), log.flows());
+        let (mut edges, mut flows) = (log.edges(), log.flows());
+        // The real client has an edge of its own. A denial must stay, because it is the node's address that is denied.
+        edges.retain(|edge| !edge.is_second_leg || edge.verdict == Verdict::Deny);
+        let allowed = edges.iter().filter(|edge| edge.verdict == Verdict::Allow);
+        let allowed_at = BTreeMap::from_iter(allowed.map(|edge| (ends_of(edge), edge.last_attempt)));
+        let ended = |edge: &Edge| {
+            let is_lifted = allowed_at.get(&ends_of(edge)) > Some(&edge.last_attempt);
+            let quiet_ms = if is_lifted { LIFTED_DENIAL_QUIET_MS } else { DENIAL_QUIET_MS };
+            (edge.verdict == Verdict::Deny && edge.last_attempt + quiet_ms < log.now_ms())
+                .then_some(edge.last_attempt)
+        };
         let has_more_flows = flows.len() > TABLE_ROWS || log.is_truncated();
         flows.reverse();
         flows.truncate(TABLE_ROWS);
@@ -157,6 +177,7 @@ impl Data {
             is_removed: [false; 2],
             is_needed: edge.is_needed(),
             routine: routine(edge, &hubs),
+            ended: ended(edge),
             row: EdgeRow::new(edge, staged),
         };
         let mut page_edges: Vec<PageEdge> = edges.iter().zip(staged.of_edges).map(page_edge).collect();
@@ -164,7 +185,13 @@ impl Data {
             page_edge.is_removed = [&edge.source, &edge.destination].map(is_removed);
         }
         let flows = flow_rows(&log, &flows, &staged.of_flows, &mut lock(&self.services));
-        Ok(Traffic { edges: page_edges, flows, has_more_flows, reach })
+        Ok(Traffic {
+            edges: page_edges,
+            flows,
+            has_more_flows,
+            reach,
+            timeline: PageTimeline::new(log.reports(), &of_table),
+        })
     }
 
     pub(super) fn explanation(&self, choice: &EdgeChoice) -> Result<EdgeExplanation> {
@@ -200,15 +227,14 @@ impl Data {
     }
 }
 
-fn id_of(edge: &Edge) -> String {
+fn ends_of(edge: &Edge) -> String {
     let (source, destination) = (full_name(&edge.source), full_name(&edge.destination));
+    format!("{source} {destination} {}/{}", edge.latest.server.port(), edge.latest.protocol)
+}
+
+fn id_of(edge: &Edge) -> String {
     let expired = if edge.destination.is_lookup_expired { " expired" } else { "" };
-    format!(
-        "{source} {destination} {}/{} {:?}{expired}",
-        edge.latest.server.port(),
-        edge.latest.protocol,
-        edge.verdict
-    )
+    format!("{} {:?}{expired}", ends_of(edge), edge.verdict)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

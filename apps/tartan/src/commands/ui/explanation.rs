@@ -4,11 +4,11 @@
 use anyhow::{Context, Result};
 use serde::Serialize;
 use tartan_api::explain::{Explain, Explanation, LookupState, Party, Side, Verdict};
-use tartan_api::flows::PartyKind;
+use tartan_api::flows::{Entrance, PartyKind};
 use tartan_flows::filter::DNS_PORT;
 use tartan_flows::suggest::{Options, Policy, Suggester};
 use tartan_flows::{Edge, Preview};
-use tartan_model::ProtocolNumber;
+use tartan_model::{NodeName, ProtocolNumber};
 
 use crate::client::fleet::Fleet;
 use crate::commands::flows::{ClusterLog, CurrentPods};
@@ -28,13 +28,13 @@ impl EdgeExplanation {
         let pods = CurrentPods::read(log)?;
         let mut preview = Preview::new(&pods.pods, &[edge]);
         preview.remove_stand_ins();
-        let key = *preview
-            .connections
+        let sample = preview
+            .samples
             .first()
             .context("today's policies cannot be evaluated, because the pods no longer exist")?;
+        let key = sample.key;
         let protocol = ProtocolNumber(key.protocol);
-        let name = edge.destination.name.clone().filter(|_| key.server.port() != DNS_PORT);
-        let mut asked = Explain {
+        let asked = Explain {
             source: Party::Address(key.client),
             destination: Party::Address(key.server.ip()),
             port: if protocol.has_ports() { key.server.port() } else { 0 },
@@ -45,20 +45,21 @@ impl EdgeExplanation {
             http: None,
         };
         let mut explanation = log.agent().explain(&asked)?;
-        // Only the client's agent knows its DNS lookups.
-        if let Some(node) =
-            explanation.client_node.as_ref().filter(|_| edge.destination.kind == PartyKind::Outside)
+        if let Some(Entrance { node, frontend, .. }) = &sample.entrance
+            && let Ok(Some((_, agent))) = fleet.find(Some(&node.parse()?))
         {
-            let unknown =
-                || format!("the client's DNS lookups are unknown, because node {node} is not queried");
-            let (_, agent) = fleet.find(Some(node))?.with_context(unknown)?;
-            explanation = agent.explain(&asked)?;
-            // A client whose lookups were valid at the time will look the name up again.
-            let is_stale =
-                matches!(explanation.lookup, Some(LookupState::Expired | LookupState::NeverResolved));
-            if let Some(name) = name.filter(|_| is_stale && !edge.destination.is_lookup_expired) {
-                asked.destination = Party::Name(name);
-                explanation = agent.explain(&asked)?;
+            let destination = Party::Address(frontend.ip());
+            let whole = agent.explain(&Explain { destination, port: frontend.port(), ..asked.clone() });
+            // The Service or the published port may no longer exist.
+            explanation = whole.ok().filter(|whole| whole.to != frontend.ip()).unwrap_or(explanation);
+        }
+        let mut warnings = Vec::new();
+        if let Some(node) =
+            explanation.client_node.clone().filter(|_| edge.destination.kind == PartyKind::Outside)
+        {
+            match with_lookups(fleet, &node, edge, asked) {
+                Ok(of_client) => explanation = of_client,
+                Err(error) => warnings.push(format!("rules by DNS name were not checked: {error:#}")),
             }
         }
         let mut suggester = Suggester::new(&pods.cluster, Options::default());
@@ -69,7 +70,23 @@ impl EdgeExplanation {
         let policy = policies.map(|policies| {
             policies.iter().map(|it| it.to_yaml(CALICO_VERSION)).collect::<Vec<_>>().join("---\n")
         });
-        Ok(EdgeExplanation { explanation, policy, warnings: suggester.warnings().into_iter().collect() })
+        warnings.extend(suggester.warnings());
+        Ok(EdgeExplanation { explanation, policy, warnings })
+    }
+}
+
+/// Asks the client's agent, because only that agent knows the client's DNS lookups.
+fn with_lookups(fleet: &Fleet, node: &NodeName, edge: &Edge, asked: Explain) -> Result<Explanation> {
+    let (_, agent) =
+        fleet.find(Some(node))?.with_context(|| format!("the client's node, {node}, is not queried"))?;
+    let explanation = agent.explain(&asked)?;
+    // A client whose lookups were valid at the time will look the name up again.
+    let is_stale = matches!(explanation.lookup, Some(LookupState::Expired | LookupState::NeverResolved));
+    match &edge.destination.name {
+        Some(name) if is_stale && !edge.destination.is_lookup_expired && asked.port != DNS_PORT => {
+            agent.explain(&Explain { destination: Party::Name(name.clone()), ..asked })
+        }
+        _ => Ok(explanation),
     }
 }
 

@@ -20,7 +20,7 @@ macro_rules! files {
 
 const INDEX: &str = include_str!("../../../ui/index.html");
 const REDIRECT: &str = r#"<!doctype html><meta http-equiv="refresh" content="0; url=/?token={token}">"#;
-const FILES: [(&str, &str); 16] = files![
+const FILES: [(&str, &str); 17] = files![
     "api.js",
     "details.js",
     "dom.js",
@@ -36,7 +36,8 @@ const FILES: [(&str, &str); 16] = files![
     "poller.js",
     "routes.js",
     "sizes.js",
-    "style.css"
+    "style.css",
+    "timeline.js"
 ];
 
 const HEADERS: [(&str, &str); 5] = [

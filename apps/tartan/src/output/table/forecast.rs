@@ -59,11 +59,17 @@ fn verdicts(changes: &[&VerdictChange]) -> String {
     let mut rows: Vec<(Vec<String>, ByProtocol<'_>)> = Vec::new();
     let are_about_requests = changes.iter().any(|change| requests(change).is_some());
     for change in changes {
-        let rule = change.rule.as_ref().map_or_else(|| "no policy denies it".into(), |rule| name(rule, true));
-        let mut ends = vec![group(&change.from), group(&change.to), rule];
+        let rule = match (&change.rule, change.after) {
+            (Some(rule), _) => name(rule, true),
+            (None, Verdict::Allow) => "no policy denies it".into(),
+            (None, Verdict::Deny) => "the Service has no endpoint for this client".into(),
+        };
+        let source_port =
+            change.source_port.map_or(String::new(), |port| format!(" (source ports such as {port})"));
+        let mut ends = vec![group(&change.from) + &source_port, group(&change.to), rule];
         ends.extend(are_about_requests.then(|| requests(change).unwrap_or_else(|| "all".into())));
         let ports = (change.protocol.as_str(), change.ports.as_slice());
-        match rows.iter_mut().find(|(known, _)| *known == ends) {
+        match rows.iter_mut().find(|(known, all)| *known == ends && !all.contains_key(ports.0)) {
             Some((_, all)) => all.extend([ports]),
             None => rows.push((ends, BTreeMap::from([ports]))),
         }
@@ -184,7 +190,18 @@ mod tests {
                 calls.map(|calls| calls.iter().map(|call| (*call).to_owned()).collect());
             let (from, to, ports) = (group("shop/web"), group("shop/db"), vec!["80".to_owned()]);
             let protocol = "tcp".to_owned();
-            VerdictChange { from, to, protocol, ports, before, after, calls_before, calls_after, rule: None }
+            VerdictChange {
+                from,
+                to,
+                protocol,
+                ports,
+                before,
+                after,
+                calls_before,
+                calls_after,
+                rule: None,
+                source_port: None,
+            }
         };
         let shown = |verdicts| connections(&Plan { verdicts, ..Plan::default() });
         let whole = change(Verdict::Allow, Verdict::Deny, [&[], &[]]);

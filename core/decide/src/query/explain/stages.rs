@@ -1,44 +1,35 @@
 //! The stages of `explain`, in the order in which a packet passes them.
 
 use tartan_api::explain::{Explain, Party};
-use tartan_model::{Direction, Path, Protocol};
-use tartan_policy::explain::{Explanation, Flow};
-use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
+use tartan_model::{Path, Protocol};
+use tartan_policy::explain::Flow;
 
 use super::path::{self, PathReport};
 use super::routing::RoutingState;
 use super::trace::{Finding, Trace};
+use crate::query::evaluation::Attempt;
 use crate::query::topology::Topology;
-use crate::query::{fast_path, forecast, forwarding, proxy, resolve};
+use crate::query::{fast_path, forecast, resolve};
 use crate::{World, addresses, segment};
 
 /// A stage may translate the trace's flow, and returns what it has found.
 pub(super) type Stage = fn(&World, &dyn RoutingState, &mut Trace) -> Option<Finding>;
 
-pub(super) const STAGES: [Stage; 12] = [
+pub(super) const STAGES: [Stage; 10] = [
     translate_destination,
     group_address,
     isolate,
     super::names::look_up,
-    egress_policy,
+    evaluate_policies,
     translate_source,
     find_path,
-    ingress_policy,
-    forwarding_policy,
     obstacle,
     doubt,
     flow_cache,
 ];
 
-/// The stages that remain after the entry node of a Service.
-pub(super) const AFTER_ENTRY: [Stage; 5] = [find_path, endpoint_policy, obstacle, doubt, flow_cache];
-
-fn endpoint_policy(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
-    if trace.is_denied() {
-        return None;
-    }
-    request_policy(world, trace).or_else(|| policy_at(world, trace, Direction::Ingress)).map(Finding::Policy)
-}
+/// The stages for a connection through the entry node of a Service.
+pub(super) const THROUGH_ENTRY: [Stage; 5] = [evaluate_policies, find_path, obstacle, doubt, flow_cache];
 
 /// Follows a host port of this node to its pod.
 fn translate_destination(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
@@ -62,9 +53,15 @@ fn isolate(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Fin
     resolve::isolation_reason(world, trace.flow.client, trace.flow.server).map(Finding::Isolated)
 }
 
-fn egress_policy(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
-    // The evaluation of a request covers both ends.
-    request_policy(world, trace).or_else(|| policy_at(world, trace, Direction::Egress)).map(Finding::Policy)
+fn evaluate_policies(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
+    let Trace { flow, pre_dnat, entry, .. } = *trace;
+    let attempt = Attempt { flow, names: &trace.names, pre_dnat, entry, http: trace.query.http.as_ref() };
+    trace.outcome = attempt.evaluate(world, world);
+    trace.flow = trace.outcome.arriving;
+    let node = addresses::node_name(world, trace.outcome.masquerader?)?;
+    let is_hidden = addresses::is_node_address(world, trace.flow.client);
+    let rest = if is_hidden { "not the client's" } else { "but its policies see the client's" };
+    Some(Finding::Hint(format!("the pod sees the address of node {node}, {rest}")))
 }
 
 fn translate_source(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
@@ -79,18 +76,6 @@ fn find_path(world: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Op
         problem: report.problem.or_else(|| path::dead_path(world, from, to, routing)),
         ..report
     }))
-}
-
-fn ingress_policy(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
-    let is_due = !trace.is_denied() && request_policy(world, trace).is_none();
-    is_due.then(|| policy_at(world, trace, Direction::Ingress))?.map(Finding::Policy)
-}
-
-fn forwarding_policy(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
-    let pre_dnat = trace.pre_dnat.as_ref().unwrap_or(&trace.flow);
-    let (node, result) =
-        (!trace.is_denied()).then(|| forwarding::denying_node(world, world, &trace.flow, pre_dnat))??;
-    Some(Finding::NotForwarded(node, result))
 }
 
 fn obstacle(_: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
@@ -119,33 +104,4 @@ fn flow_cache(world: &World, routing: &dyn RoutingState, trace: &mut Trace) -> O
         && local.peek().is_some()
         && local.all(|address| fast_path::pod_link(world, address).is_some_and(|link| routing.caches(link)));
     is_cached.then_some(Finding::Cached)
-}
-
-fn policy_at(world: &World, Trace { flow, names, .. }: &Trace, side: Direction) -> Option<Explanation> {
-    let is_evaluated = world.evaluated_directions(flow).0.contains(&side);
-    is_evaluated.then(|| world.policy.rulebook().explain_side(&world.flow_at(side, flow), side, names))
-}
-
-/// Evaluates the query's HTTP request from a client without a certificate. Returns `None` if there is no request, or no
-/// proxy that could evaluate it.
-fn request_policy(world: &World, Trace { query, flow, .. }: &Trace) -> Option<Explanation> {
-    let http = query.http.as_ref().filter(|_| flow.protocol == Protocol::Tcp.number())?;
-    let request = ProxyRequest {
-        http: Some(NormalizedRequest::from(http)),
-        by_istio: proxy::has_istio_proxy(world, flow.server),
-    };
-    let rulebook = world.policy.rulebook();
-    match world.evaluated_directions(flow).0.as_slice() {
-        [_, _] if world.flow_at(Direction::Ingress, flow) == *flow => {
-            Some(rulebook.explain_request(flow, &Certificate::None, &request))
-        }
-        // A failsafe rule of the client's node allows egress, so only the server's rules are evaluated.
-        [Direction::Ingress] => {
-            let rules = rulebook.request_rules(flow, &Certificate::None);
-            let (verdict, decisive) = rules.evaluate(&request);
-            let steps = decisive.cloned().into_iter().collect();
-            Some(Explanation { verdict, decisive: decisive.cloned(), steps, allowed_requests: Vec::new() })
-        }
-        _ => None,
-    }
 }

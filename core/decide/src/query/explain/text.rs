@@ -16,11 +16,11 @@ use crate::query::topology::Topology;
 use crate::{World, addresses};
 
 pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
-    let (flow, policies) = (&trace.flow, trace.policies());
+    let (flow, policies) = (&trace.flow, &trace.outcome.policies);
     let (mut before, mut after, mut hint) = (String::new(), Vec::new(), None);
-    let (mut is_forwarder_denying, mut is_cached, mut masqueraded) = (false, false, None);
+    let (mut is_cached, mut masqueraded) = (false, None);
     let mut lookup = None;
-    let leaving = trace.egress_flow.as_ref().unwrap_or(flow);
+    let leaving = &trace.outcome.leaving;
     for finding in &trace.findings {
         match finding {
             Finding::Service { name, backends, port } => {
@@ -36,10 +36,6 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
             Finding::HostPort(port) => {
                 before += &format!("{port} is forwarded to port {} of {}: ", port.to, flow.server)
             }
-            Finding::NotForwarded(node, _) => {
-                is_forwarder_denying = true;
-                after.push(format!("node {} does not forward it", world.peers.name_of(node)));
-            }
             Finding::Lookup(state, text) => {
                 lookup = Some(*state);
                 // A rule about addresses may have allowed the connection.
@@ -49,10 +45,14 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
             Finding::Hint(text) => hint = hint.or(Some(text)),
             Finding::Path(path) => hint = hint.or(path.hint.as_ref()),
             Finding::Cached => is_cached = true,
-            Finding::Isolated(_) | Finding::Policy(_) | Finding::Obstacle(_) => {}
+            Finding::Isolated(_) | Finding::Obstacle(_) => {}
         }
     }
-    let missing = [missing_proxy(world, flow, &policies), missing_account(world, flow, &policies)];
+    let is_forwarder_denying = trace.outcome.forwarder.is_some();
+    if let Some(node) = &trace.outcome.forwarder {
+        after.push(format!("node {} does not forward it", world.peers.name_of(node)));
+    }
+    let missing = [missing_proxy(world, flow, policies), missing_account(world, flow, policies)];
     after.extend(missing.into_iter().flatten().map(String::from));
     if let Some(seen) =
         masqueraded.filter(|_| policies.steps.iter().any(|step| step.direction == Direction::Ingress))
@@ -65,17 +65,26 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
         pod.map_or_else(|| end.to_string(), |pod| pod.name.to_string())
     };
     let cause =
-        || reason(world.evaluated_directions(flow).1, &policies, (&name(leaving.client), &name(flow.server)));
+        || reason(world.evaluated_directions(flow).1, policies, (&name(leaving.client), &name(flow.server)));
     after.insert(0, before + &trace.isolation().cloned().unwrap_or_else(cause));
     let calls = if is_forwarder_denying { Vec::new() } else { policies.allowed_requests.clone() };
     let layer = |step| if is_forwarder_denying { Layer::Kernel } else { enforcing_layer(world, flow, step) };
     let with_mismatch = |step: &compiler::Step| {
         let flow = if step.direction == Direction::Egress { leaving } else { flow };
-        let mismatch =
-            || world.policy.engine().mismatch(&world.flow_at(step.direction, flow), step, &trace.names);
+        let mut reported = report_step(world, step);
         // The rules of a forwarding node are not those of either end.
-        let mismatch = (step.action.is_none() && !is_forwarder_denying).then(mismatch).flatten();
-        Step { mismatch: mismatch.map(|mismatch| mismatch.to_string()), ..report_step(world, step) }
+        if step.action.is_some() || is_forwarder_denying {
+            return reported;
+        }
+        let flow = world.flow_at(step.direction, flow);
+        let engine = world.policy.engine();
+        if let Some(mismatch) = engine.mismatch(&flow, step, &trace.names) {
+            let lacks_only_lookup =
+                trace.name.is_some() && engine.mismatch(&flow, step, trace.name.as_slice()).is_none();
+            reported.closeness = if lacks_only_lookup { u8::MAX } else { mismatch.closeness };
+            reported.mismatch = Some(mismatch.to_string());
+        }
+        reported
     };
     let PathReport { path, is_encrypted, mtu, route, .. } = trace.path().cloned().unwrap_or_default();
     let decisive = policies.decisive.as_ref();
@@ -98,6 +107,10 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
         layer: decisive.map(layer).or((!calls.is_empty()).then_some(Layer::Proxy)),
         calls,
         client_node: addresses::node_at(world, leaving.client)
+            .and_then(|node| addresses::node_name(world, node))
+            .cloned(),
+        server_node: addresses::node_with_address(world, flow.server)
+            .filter(|node| *node != world.local.id() && trace.query.protocol.has_ports())
             .and_then(|node| addresses::node_name(world, node))
             .cloned(),
         encrypted: is_encrypted,
@@ -204,5 +217,6 @@ fn report_step(world: &World, step: &compiler::Step) -> Step {
         rule: rule_name(world, &step.policy, step.rule),
         asks_http: step.needs_proxy,
         mismatch: None,
+        closeness: 0,
     }
 }

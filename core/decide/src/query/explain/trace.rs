@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use tartan_api::explain::{Explain, LookupState};
-use tartan_model::{Direction, DomainName, HostPort, NodeId, Verdict};
-use tartan_policy::explain::{Explanation, Flow};
+use tartan_model::{Direction, DomainName, HostPort};
+use tartan_policy::explain::Flow;
 
 use super::path::PathReport;
-use crate::query::policies;
+use crate::query::evaluation::{Outcome, ServiceEntry};
 
 /// What one stage has found.
 #[derive(Clone)]
@@ -29,13 +29,9 @@ pub(super) enum Finding {
     Isolated(String),
     /// How the client has looked up the server, also in words.
     Lookup(LookupState, String),
-    /// The result of the client's egress policies, or of the server's ingress policies.
-    Policy(Explanation),
     /// The client's node masquerades the connection with this address.
     Masqueraded(IpAddr),
     Path(PathReport),
-    /// A host endpoint's policies stop the packet on a node that would forward it.
-    NotForwarded(NodeId, Explanation),
     /// A definite cause of packet loss. It says more than a problem that probes found on the path.
     Obstacle(String),
     /// Of several hints, the first is shown.
@@ -53,8 +49,8 @@ pub(super) struct Trace {
     pub(super) flow: Flow,
     /// The connection as it was before its destination was translated.
     pub(super) pre_dnat: Option<Flow>,
-    /// The connection as the client's policies saw it, if a Service has translated it since.
-    pub(super) egress_flow: Option<Flow>,
+    pub(super) entry: Option<ServiceEntry>,
+    pub(super) outcome: Outcome,
     /// The names by which rules match the server.
     pub(super) names: Vec<DomainName>,
     /// The server's name and address in the answer. The address is set only if the flow has an assumed one.
@@ -65,12 +61,14 @@ pub(super) struct Trace {
 
 impl Trace {
     pub(super) fn new(query: &Explain, (from, to): (IpAddr, IpAddr)) -> Trace {
+        let flow = Flow::from_query(query, from, to);
         Trace {
             query: query.clone(),
             from,
-            flow: Flow::from_query(query, from, to),
+            flow,
             pre_dnat: None,
-            egress_flow: None,
+            entry: None,
+            outcome: Outcome::allowed(flow),
             names: Vec::new(),
             name: None,
             shown_server: None,
@@ -102,19 +100,17 @@ impl Trace {
         obstacle.or_else(|| self.path()?.problem.as_ref())
     }
 
-    /// Returns the combined result of all policies that were evaluated.
-    pub(super) fn policies(&self) -> Explanation {
-        policies::combine(self.findings.iter().filter_map(|finding| match finding {
-            Finding::Policy(result) | Finding::NotForwarded(_, result) => Some(result.clone()),
-            _ => None,
-        }))
-    }
-
     pub(super) fn is_denied(&self) -> bool {
-        self.isolation().is_some() || self.policies().verdict == Verdict::Deny
+        self.isolation().is_some() || self.outcome.is_denied()
     }
 
     pub(super) fn is_denied_on_ingress(&self) -> bool {
-        self.is_denied() && self.policies().decisive.is_some_and(|step| step.direction == Direction::Ingress)
+        self.is_denied()
+            && self
+                .outcome
+                .policies
+                .decisive
+                .as_ref()
+                .is_some_and(|step| step.direction == Direction::Ingress)
     }
 }

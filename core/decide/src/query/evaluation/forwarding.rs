@@ -7,11 +7,11 @@ use tartan_dataplane::policy::Direction;
 use tartan_model::{Name, NodeId, Verdict};
 use tartan_policy::explain::{Explanation, Flow};
 
-use crate::World;
 use crate::policy::endpoints::EndpointId;
 use crate::policy::host_links;
 use crate::policy::hosts::Host;
 use crate::query::topology::Topology;
+use crate::{World, addresses};
 
 /// Returns the node whose host endpoint denies a pod's connection, with the explanation. Both the client's node and the
 /// server's node are checked. `pre_dnat` is the same connection as the client opened it, before any NAT.
@@ -31,10 +31,8 @@ pub(crate) fn denying_node(
         (Direction::Ingress, server, client, if is_translated { pre_dnat.server } else { client }),
     ];
     crossings.into_iter().find_map(|(direction, pod, other, towards)| {
-        let (node, _) = topology.locate_pod(pod)?;
-        let node_of =
-            |address| topology.node_with_address(address).or_else(|| Some(topology.locate_pod(address)?.0));
-        if node_of(other) == Some(node) {
+        let node = topology.node_of_pod(pod)?;
+        if topology.node_at(other) == Some(node) {
             return None;
         }
         let [flow, pre_dnat] = [flow, pre_dnat].map(|flow| topology.flow_at(direction, flow));
@@ -73,11 +71,7 @@ impl Crossing {
 /// true if `other` is the node's own address. Addresses that are neither the node's nor in a pod range are assumed to
 /// be behind the uplink.
 fn host_towards(world: &World, id: &NodeId, other: IpAddr, is_own: bool) -> Option<Name> {
-    let node = match *id == world.local.id() {
-        true => world.local.node(),
-        false => world.peers.get(id).cloned(),
-    };
-    let node = node?;
+    let node = addresses::node(world, *id)?;
     let is_known = is_own || world.networks.containing(other).is_some();
     let is_other_family = |address: &IpAddr| address.is_ipv4() != other.is_ipv4();
     let address = if is_known { other } else { node.all_addresses().min_by_key(is_other_family)? };

@@ -72,7 +72,9 @@ function follow() {
   filters = readFilters();
   if (filters.selected !== previous.selected) explain();
   const focusOf = (/** @type {Filters} */ { selected }) => (selected.startsWith("box:") ? selected : "");
-  if (focusOf(filters) !== focusOf(previous)) map.reset();
+  // A group that opens has no room for its frame in the old layout.
+  const mayOpenGroup = map.isCollapsed && (filters.namespace !== previous.namespace || filters.search !== previous.search);
+  if (focusOf(filters) !== focusOf(previous) || mayOpenGroup) map.reset();
   if (JSON.stringify([queryOf(filters), filters.view]) !== JSON.stringify([queryOf(previous), previous.view])) {
     needsNewLayout = true;
     traffic.stop();

@@ -178,6 +178,7 @@ fn verdict(
     site: &OfflineCluster,
     (from, to, protocol, port): &Connection,
     family: Family,
+    source_port: Option<u16>,
 ) -> Option<Verdict> {
     let [kind, code] = port.to_be_bytes();
     let asked = Explain {
@@ -186,7 +187,7 @@ fn verdict(
         port: if *protocol == 1 { 0 } else { *port },
         protocol: ProtocolNumber(*protocol),
         family: Some(family),
-        source_port: None,
+        source_port,
         icmp: (*protocol == 1).then_some((kind, code)),
         http: None,
     };
@@ -239,12 +240,16 @@ proptest! {
         prop_assert_eq!(found.left_out, 0);
         for connection in connections() {
             let changes = Family::ALL.map(|family| {
-                let verdicts = [&before, &after].map(|site| verdict(site, &connection, family));
+                let verdicts = [&before, &after].map(|site| verdict(site, &connection, family, None));
                 (family, verdicts)
             });
             let covers_connection = |family: Family, change: &&Change| {
                 row_covers([&change.from, &change.to], (change.protocol, &change.ports), &connection, family)
             };
+            for change in found.changes.iter().filter(|change| change.client_port.is_some()) {
+                let holds = |family| verdict(&after, &connection, family, change.client_port) == Some(change.after);
+                prop_assert!(!covers_connection(Family::Ipv4, &change) || Family::ALL.into_iter().any(holds), "{:?}", change);
+            }
             // A row does not name its address family. It must hold in at least one family.
             let expected: BTreeSet<(Verdict, Verdict)> = changes
                 .iter()
@@ -254,6 +259,7 @@ proptest! {
             let found: BTreeSet<(Verdict, Verdict)> = Family::ALL
                 .into_iter()
                 .flat_map(|family| found.changes.iter().filter(move |change| covers_connection(family, change)))
+                .filter(|change| change.client_port.is_none())
                 .map(|change| (change.before, change.after))
                 .collect();
             // Rows list only one sample address per range, so completeness can be checked only between pods.
@@ -271,7 +277,7 @@ proptest! {
         let site = site(&policies);
         let edges = site.survey(edges);
         for connection in connections().filter(is_between_pods) {
-            let is_allowed = |family| verdict(&site, &connection, family) == Some(Verdict::Allow);
+            let is_allowed = |family| verdict(&site, &connection, family, None) == Some(Verdict::Allow);
             let is_drawn = |family| {
                 edges.iter().any(|Edge { from, to, protocol, ports, .. }| {
                     row_covers([from, to], (*protocol, ports), &connection, family)

@@ -254,7 +254,8 @@ fn verdicts<'a>(
         let key = |verdict| (cell.from.name.as_str(), cell.to.name.as_str(), cell.called, verdict);
         let (was, will_be) = (cell.connection.verdict(before), cell.connection.verdict(after));
         expected.extend((was != will_be).then(|| key(will_be)));
-        told.extend(plan.iter().filter(|change| cell.is_in(change)).map(|change| key(change.after)));
+        let listed = plan.iter().filter(|change| change.source_port.is_none() && cell.is_in(change));
+        told.extend(listed.map(|change| key(change.after)));
     }
     (expected, told)
 }

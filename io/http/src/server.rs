@@ -45,6 +45,11 @@ pub trait Handler: Send + Sync + 'static {
         Reply::text(405, "method not allowed; use GET\n")
     }
 
+    /// Returns true if requests with any method are answered like GET requests.
+    fn ignores_method(&self) -> bool {
+        false
+    }
+
     /// Returns an error response if the request must be rejected, or `None` to serve it. Must not block.
     fn refuse(&self, _head: &Head<'_>) -> Option<Reply> {
         None
@@ -306,7 +311,8 @@ async fn answer(
     if let Some(refusal) = handler.refuse(&Head(&head)) {
         return Ok(response(refusal, headers));
     }
-    let reply = match head.method {
+    let method = if handler.ignores_method() { Method::GET } else { head.method };
+    let reply = match method {
         Method::GET | Method::HEAD => {
             let accept = head.headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
             let accept = accept.unwrap_or_default().to_owned();

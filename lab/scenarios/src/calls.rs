@@ -182,9 +182,17 @@ impl Drop for Load {
 /// # Errors
 /// Fails if the connection fails, or the response has no status.
 pub fn get(target: SocketAddr, path: &str) -> io::Result<(u16, String)> {
+    request("GET", target, path)
+}
+
+/// Makes an HTTP request with any method, and returns the status and the body.
+///
+/// # Errors
+/// See [`get`].
+pub fn request(method: &str, target: SocketAddr, path: &str) -> io::Result<(u16, String)> {
     let (mut stream, mut response) = (TcpStream::connect_timeout(&target, TIMEOUT)?, String::new());
     stream.set_read_timeout(Some(TIMEOUT))?;
-    io::Write::write_all(&mut stream, format!("GET {path} HTTP/1.0\r\nHost: lab\r\n\r\n").as_bytes())?;
+    io::Write::write_all(&mut stream, format!("{method} {path} HTTP/1.0\r\nHost: lab\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut response)?;
     let status = response.split(' ').nth(1).and_then(|it| it.parse().ok()).ok_or(ErrorKind::InvalidData)?;
     Ok((status, response.split_once("\r\n\r\n").unwrap_or_default().1.into()))

@@ -136,6 +136,11 @@ fn listen((port, family): Listener) -> io::Result<TcpListener> {
 }
 
 impl Handler for Port {
+    /// kube-proxy accepts any method, and HAProxy's `option httpchk` sends OPTIONS by default.
+    fn ignores_method(&self) -> bool {
+        true
+    }
+
     fn handle(&self, path: &str, _: &str) -> Reply {
         let facts = lock(&self.facts);
         let age = facts.current_at.elapsed();

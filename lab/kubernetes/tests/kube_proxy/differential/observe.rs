@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tartan_model::Protocol;
-use tartan_scenarios::calls::{Answer, call, get};
+use tartan_scenarios::calls::{Answer, call, request};
 use tartan_scenarios::{SeededRng, inside};
 
 use super::generate::Case;
@@ -145,7 +145,8 @@ impl Question<'_> {
     /// Queries the health check node port. In the answer, the `pod` field holds the HTTP status, the number of local endpoints
     /// and the Service's name.
     fn check_health(&self) -> Answer {
-        match get(self.target, "/healthz") {
+        // This is HAProxy's default method.
+        match request("OPTIONS", self.target, "/healthz") {
             Ok((status, body)) => {
                 let body: Value = serde_json::from_str(&body).unwrap();
                 let pod = format!("{status} {} {}", body["localEndpoints"], body["service"]["name"]);

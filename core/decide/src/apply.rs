@@ -21,9 +21,8 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         Update::MarksAddresses => all_dirty_if(world.local.set_marks_addresses(), world),
         Update::InSync => all_dirty_if(world.local.set_in_sync(), world),
         Update::GossipsAt(port) => {
-            world.local.set_gossip_port(port);
             invalidate_local_hosts(world);
-            Effects::default()
+            all_dirty_if(world.local.set_gossip_port(port), world)
         }
         Update::StoreServers(servers) => {
             world.local.set_store_servers(servers);

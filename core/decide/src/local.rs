@@ -223,8 +223,8 @@ impl LocalNode {
         assign(&mut self.marks_addresses, true)
     }
 
-    pub(crate) fn set_gossip_port(&mut self, port: Port) {
-        self.gossip_port = Some(port);
+    pub(crate) fn set_gossip_port(&mut self, port: Port) -> bool {
+        assign(&mut self.gossip_port, Some(port))
     }
 
     pub(crate) fn set_pod_cidrs(&mut self, ranges: Vec<Cidr>) -> bool {

@@ -469,7 +469,7 @@ pub struct StandIn {
 pub struct Evaluation {
     /// One decision for each connection.
     pub decisions: Vec<Decision>,
-    /// The positions of the connections that one of Tartan's Services would send to an endpoint.
+    /// The indexes of the connections that a built-in Service would send to an endpoint.
     #[serde(default)]
     pub served: BTreeSet<usize>,
     /// True if policies can also apply to the nodes themselves.

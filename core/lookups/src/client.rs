@@ -211,7 +211,7 @@ impl Client {
         !self.retired.is_empty()
     }
 
-    /// Expires the set elements that are due. Also removes those of deleted rules, unless `keeps_former_rules` is set. Returns
+    /// Expires the set elements that are due. Also removes deleted rules' elements, unless `keeps_former_rules` is set. Returns
     /// true if a lookup may have expired.
     pub(crate) fn expire(&mut self, keeps_former_rules: bool, now: u64, send: Sender<'_>) -> bool {
         let clock = self.clock(now);

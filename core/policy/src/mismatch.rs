@@ -24,7 +24,7 @@ pub struct Mismatch {
     found: String,
     /// How many of the rule's earlier conditions hold.
     progress: u8,
-    /// How close the rule comes to allowing the connection. It ranks the mismatches of different rules.
+    /// The rank among mismatches. A rule with a higher value is closer to allowing the connection.
     pub closeness: u8,
 }
 

@@ -1,4 +1,4 @@
-//! Evaluates all policies on a connection's path: those of both ends, and those of the nodes that forward it.
+//! Evaluates the policies of a connection's client, its server, and the nodes that forward it.
 //! `explain`, `plan`, and the checks of staged policies share [`Attempt::evaluate`]. For direct connections, `plan`
 //! evaluates the same rules of each end for whole groups at once, in [`tartan_policy::analysis`].
 

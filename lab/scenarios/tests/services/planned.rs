@@ -13,7 +13,7 @@ use tartan_scenarios::{Container, Lab, inside, run};
 use crate::random_policies::calico;
 use crate::testbed::*;
 
-/// What an address leads to. A Service's only endpoint is the pod of the same name.
+/// The destination of a connection. A Service's only endpoint is the pod of the same name.
 #[derive(Clone, Copy)]
 pub(crate) enum Target {
     Pod(&'static str),

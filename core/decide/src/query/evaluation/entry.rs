@@ -26,7 +26,7 @@ impl ServiceEntry {
         !self.masquerades && self.node.is_some() && topology.node_of_pod(self.client) == self.node
     }
 
-    /// Evaluates all policies before those of the endpoint.
+    /// Evaluates the client's egress policies and the forwarding nodes' policies.
     pub(super) fn follow(&self, world: &World, topology: &impl Topology, attempt: &Attempt<'_>) -> Outcome {
         let mut flow = attempt.flow;
         let mut outcome = Outcome::allowed(flow);

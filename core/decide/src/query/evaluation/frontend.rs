@@ -36,7 +36,7 @@ impl Delivery {
 
 /// The reason why a connection reaches no endpoint.
 pub(crate) enum Unserved {
-    /// The address and port are not those of a Service, or the Service may not use them.
+    /// No Service has the address and port, or the Service may not use them.
     NoFrontend,
     SourceRanges,
     NoPool,

@@ -84,7 +84,7 @@ pub(super) fn compare(comparison: &mut Comparison<'_>, parties: &[Party]) -> Opt
     Some(())
 }
 
-/// Returns the frontends at which a verdict can differ from that of a direct connection.
+/// Returns the frontends whose verdict can differ from a direct connection's verdict.
 fn service_ports(worlds @ [before, after]: [&World; 2]) -> Vec<ServicePort<'_>> {
     let has_hosts = worlds.iter().any(|world| !world.policy.hosts().all().is_empty());
     let mut ports = Vec::new();

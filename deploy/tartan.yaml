@@ -414,7 +414,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job cannot be changed, so other settings need another name.
-  name: tartan-installer-87f6b7be
+  name: tartan-installer-4d5a3eca
   namespace: tartan-system
   annotations:
     argocd.argoproj.io/hook: Sync
@@ -797,6 +797,9 @@ spec:
                 maximum: 4294967295
               lookupRenewal:
                 description: Whether a pod's connections to an address restart lookupGraceSeconds. A new network gets true.
+                type: boolean
+              announceOnAllInterfaces:
+                description: Whether LoadBalancer addresses are also announced on other interfaces than the uplink. A new network gets true.
                 type: boolean
               nodeSourceAddress:
                 description: The address from which nodes connect to pods on the path direct. A network without a value uses block.

@@ -20,7 +20,7 @@ Examples:
   ctr --namespace k8s.io images import target/dist/tartan-*-image-*.tar     on each node
   skopeo copy oci-archive:target/dist/… docker://REGISTRY/tartan:VERSION    to a registry";
 
-/// Maximum image size in bytes. During an upgrade, a node has no agent until it has pulled the new image.
+/// Maximum size of a release's image in bytes. During an upgrade, a node has no agent until it has pulled the new image.
 const MAX_SIZE: u64 = 40_000_000;
 
 #[derive(Args)]
@@ -40,8 +40,20 @@ pub(crate) struct Options {
 /// Fails if the build fails or the image is too large.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     let to = dist::output_directory(root, options.to.as_deref())?;
-    let programs = options.programs.clone().map_or_else(|| Target::NATIVE.build_static(root), Ok)?;
-    pack(Target::NATIVE, dist::VERSION, &programs, &to).map(drop)
+    match &options.programs {
+        // Test clusters use test builds, which are larger than a release.
+        Some(programs) => pack(Target::NATIVE, dist::VERSION, programs, &to).map(drop),
+        None => pack_release(Target::NATIVE, &Target::NATIVE.build_static(root)?, &to).map(drop),
+    }
+}
+
+/// Packs the programs of a release, and fails if the image is too large.
+pub(crate) fn pack_release(target: Target, programs: &Path, to: &Path) -> Result<PathBuf> {
+    let archive = pack(target, dist::VERSION, programs, to)?;
+    if fs::metadata(&archive)?.len() > MAX_SIZE {
+        bail!("the image is larger than {} MB", MAX_SIZE / 1_000_000);
+    }
+    Ok(archive)
 }
 
 /// Packs the programs in the directory `programs` into an image, and returns the image's path.
@@ -91,9 +103,6 @@ pub(crate) fn pack(target: Target, version: &str, programs: &Path, to: &Path) ->
     tar(&image, &["oci-layout", "index.json", "blobs"], &archive)?;
     let size = fs::metadata(&archive)?.len();
     println!("{}: {} kB", archive.display(), size / 1000);
-    if size > MAX_SIZE {
-        bail!("the image is larger than {} MB", MAX_SIZE / 1_000_000);
-    }
     Ok(archive)
 }
 

@@ -52,7 +52,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
         let package = packer.package(&target.build(root)?, "-Zxz")?;
         run::shown(run::command("lintian", root, &["--allow-root", "--fail-on=error"]).arg(&package))?;
         let programs = target.build_static(root)?;
-        files.extend([package, packer.archive(&programs)?, image::pack(target, VERSION, &programs, &to)?]);
+        files.extend([package, packer.archive(&programs)?, image::pack_release(target, &programs, &to)?]);
     }
     let sums = run::captured(
         run::command("sha256sum", &to, &[]).args(files.iter().filter_map(|file| file.file_name())),

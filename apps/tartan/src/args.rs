@@ -268,7 +268,7 @@ Examples:
     Manifest(Manifest),
     /// Convert another network plugin's configuration to Tartan objects
     #[command(
-        after_help = "Examples:\n  tartan import flannel net-conf.json\n  tartan import calico export/"
+        after_help = "Examples:\n  tartan import flannel net-conf.json\n  tartan import calico export/\n  tartan import metallb metallb.yaml"
     )]
     Import {
         /// The network plugin to import from
@@ -442,6 +442,17 @@ Standard error reports each setting as kept, changed or without effect, and list
         /// A file, a directory, or - for standard input
         #[arg(value_name = "FILE|DIR|-", default_value = "-")]
         path: PathBuf,
+    },
+    /// Convert MetalLB's pools, advertisements and peers to IPPools and BGP objects
+    #[command(after_help = "\
+Examples:
+  tartan import metallb pools.yaml advertisements.yaml | kubectl apply -f -
+
+Standard error names each field that is changed or without effect. docs/guides/moving-from-metallb.md has the details.")]
+    Metallb {
+        /// Files, directories, or - for standard input
+        #[arg(value_name = "FILE|DIR|-", default_value = "-")]
+        paths: Vec<PathBuf>,
     },
 }
 

@@ -229,6 +229,9 @@ impl<K: NodeKernel> Agent<K> {
                 }
             }
             let now = Instant::now();
+            for holder in self.services.holders_at_risk() {
+                self.prober.prioritize(holder, now);
+            }
             for rtt in self.prober.poll(&mut self.state, &mut self.kernel, now) {
                 self.metrics.probe_rtt.observe(rtt.as_secs_f64());
             }
@@ -317,6 +320,7 @@ impl<K: NodeKernel> Agent<K> {
         self.cluster.review_held(&mut self.state, now);
         timer.lap("events");
         self.kernel.poll_events(&mut self.state, now);
+        self.pods.report_lost(&mut self.state, &self.kernel);
         self.refresh(&queries, now);
         timer.lap("kernel");
         self.is_unfinished = true;
@@ -333,7 +337,7 @@ impl<K: NodeKernel> Agent<K> {
             timer.lap("tunnel");
             self.kernel.settle_fast_path(self.state.world(), !self.prober.needs_checksums(), now);
             self.conntrack.settle(&mut self.state, self.kernel.kernel(), now);
-            self.services.settle(&mut self.state, &mut self.kernel, now);
+            self.services.settle(&mut self.state, &mut self.kernel, &self.cluster, now);
             timer.lap("kernel");
             // Peers deny this node's probes until they have its record, so publishing must not wait for the cache.
             self.cluster.reconcile();

@@ -25,7 +25,7 @@ use crate::machine::{Fingerprint, FingerprintMatch, Machine};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The file in the state directory that stores the node's ID.
-const ID: &str = "node.json";
+pub(crate) const ID: &str = "node.json";
 /// The file in the state directory that identifies the machine on which the ID is used.
 const MACHINE: &str = "machine.json";
 /// The other files that belong to one node only: its pod records, its keys, and its share of the mesh's state.

@@ -30,7 +30,7 @@ use crate::machine::Machine;
 use crate::metrics::Metrics;
 use crate::names::Names;
 use crate::node::{Identity, Lock};
-use crate::state::Journal;
+use crate::state::{Backup, Journal};
 use crate::systemd::{self, LogWriter};
 use crate::tunnel::{TunnelConfig, TunnelThread};
 use crate::wireguard::WireGuardConfig;
@@ -99,6 +99,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
     raise_open_file_limit();
     let _lock = Lock::take(&config.state_dir)?;
     let machine = Machine::find(config.machine.clone());
+    let backup = restore_state(config)?;
     let mut identity = Identity::load_or_make(&config.state_dir, config.node_name.clone(), &machine)?;
     let metrics = Arc::new(Metrics::new());
     let (inbox, events) = Inbox::new()?;
@@ -125,7 +126,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
     // The tunnel is dropped last, so that it forwards packets until just before the next agent starts.
     let tunnel = Arc::new(tunnel.map_or_else(|| start(&identity), Ok)?);
     tunnel.join(cluster.clone());
-    let journal = Journal::open_in_boot(&config.state_dir, machine.boot)?;
+    let journal = open_journal(config, machine.boot, backup)?;
     let kernel = open_kernel(config)?;
     let server = tartan_rpc::Server::bind(&config.socket())?;
     if let Err(error) = import_queued_dels(&config.socket(), &journal) {
@@ -209,6 +210,26 @@ fn run(config: &Config) -> anyhow::Result<End> {
     server.shutdown();
     cluster.stop();
     outcome
+}
+
+/// Restores a Kubernetes node's state directory if it is lost, and returns the backup to maintain.
+fn restore_state(config: &Config) -> anyhow::Result<Option<Backup>> {
+    if !matches!(config.store, StoreUrl::Kubernetes(_)) {
+        return Ok(None);
+    }
+    let backup = Backup::new(&config.run_dir, &config.state_dir);
+    Journal::restore(&config.state_dir, &backup).context("cannot open or restore the node's pod records")?;
+    Ok(Some(backup))
+}
+
+fn open_journal(config: &Config, boot: Option<String>, backup: Option<Backup>) -> anyhow::Result<Journal> {
+    let mut journal = Journal::open_in_boot(&config.state_dir, boot)?;
+    if let Some(backup) = backup
+        && let Err(error) = journal.keep_backup(backup)
+    {
+        warn!(target: LOG, "cannot keep a copy of the pods' records in {}: {error:#}", config.run_dir.display());
+    }
+    Ok(journal)
 }
 
 fn start_tunnel(config: &Config, identity: &Identity, inbox: &Inbox) -> anyhow::Result<TunnelThread> {

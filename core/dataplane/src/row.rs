@@ -134,7 +134,7 @@ pub enum SysctlKey {
     TcpBeLiberal,
     /// `net.netfilter.nf_conntrack_tcp_ignore_invalid_rst`. Earlier builds set it to 1, and Tartan only restores it.
     TcpIgnoreInvalidRst,
-    /// `net.netfilter.nf_conntrack_tcp_timeout_established`, in seconds. Tartan only reads it.
+    /// `net.netfilter.nf_conntrack_tcp_timeout_established`, in seconds.
     TcpTimeoutEstablished,
     /// `net.netfilter.nf_conntrack_tcp_timeout_close_wait`, in seconds.
     TcpTimeoutCloseWait,
@@ -150,7 +150,7 @@ pub enum SysctlKey {
     ConntrackTimestamps,
     /// `net.netfilter.nf_conntrack_count`, the number of entries. It is read-only.
     ConntrackCount,
-    /// `net.netfilter.nf_conntrack_max`, the maximum number of entries. Tartan only reads it.
+    /// `net.netfilter.nf_conntrack_max`, the maximum number of entries.
     ConntrackMax,
 }
 

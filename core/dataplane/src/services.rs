@@ -4,6 +4,7 @@
 //! endpoint, and rules draw slot numbers at random. A change of endpoints therefore changes only a few map elements
 //! (docs/decisions/0041-services-in-one-map.md).
 
+pub mod eviction;
 mod rules;
 mod sets;
 mod slots;
@@ -18,8 +19,8 @@ use crate::Row;
 use crate::nftables::{Element, Set, TableId, Value};
 pub use rules::table;
 pub(crate) use rules::translated;
-pub use sets::CLIENTS;
 use sets::FrontendSets;
+pub use sets::{CLIENTS, OWNED};
 pub use slots::{MAX_ENDPOINTS, stable_hash};
 
 pub const TABLE: TableId = TableId::inet("tartan.services");
@@ -148,7 +149,7 @@ impl Balancer {
         }
         if let Some(address) = address {
             let family = host.family();
-            rows.extend(self.owns_address.then(|| sets::OWNED.element(TABLE, (address,))));
+            rows.extend(self.owns_address.then(|| OWNED.element(TABLE, (address,))));
             rows.extend((!self.sources.is_empty()).then(|| row(&sets::RESTRICTED[family], &[])));
             rows.extend(self.sources.iter().map(|range| row(&sets::SOURCES[family], &[(*range).into()])));
         }
@@ -170,6 +171,24 @@ impl Addresses {
         let nodes = self.remote_nodes.iter().map(|node| sets::REMOTE_NODES.element(TABLE, (*node,)));
         ranges.chain(pods).chain(nodes).collect()
     }
+}
+
+/// Returns the frontends that the table translates. `read` returns a set's elements.
+pub fn known_frontends(mut read: impl FnMut(&'static Set) -> Vec<Element>) -> Vec<Frontend> {
+    let mut all = Vec::new();
+    for family in Family::ALL {
+        for kind in [Host::Address(Cidr::everything(family).first()), Host::Node(family)] {
+            for element in read(FrontendSets::of(kind).known) {
+                let [ref address @ .., Value::Protocol(protocol), Value::Port(port)] = *element.values else {
+                    continue;
+                };
+                let host =
+                    if let [Value::Address(address)] = *address { Host::Address(address) } else { kind };
+                all.push(Frontend { host, protocol, port });
+            }
+        }
+    }
+    all
 }
 
 /// Returns the affinity ID and the endpoint in an element of [`CLIENTS`].

@@ -27,7 +27,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         Update::StoreServers(servers) => {
             world.local.set_store_servers(servers);
             invalidate_local_hosts(world);
-            Effects::default()
+            dirty([Scope::Node])
         }
         Update::ServiceRanges(ranges) => {
             world.local.set_service_ranges(ranges);

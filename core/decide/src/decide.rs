@@ -70,7 +70,12 @@ fn decide_node(world: &World) -> Decision {
     // incoming link, regardless of `ip_forward` (net/ipv4/route.c, `ip_route_input_slow`).
     let links = world.local.uplink().into_iter().map(|uplink| &uplink.name);
     let links = links.chain(world.local.router_links().iter().map(|link| &link.name));
-    let forward_from = links.filter(|_| forward.contains(&Family::Ipv4)).cloned().collect();
+    let mut forward_from = Vec::new();
+    for link in links.chain(services::reach::ipv4_links(world)) {
+        if forward.contains(&Family::Ipv4) && !forward_from.contains(link) {
+            forward_from.push(link.clone());
+        }
+    }
     let by_routers = world.local.router_links().iter().flat_map(|link| &link.addresses);
     let name_servers = dns::name_servers(world);
     let choice = NodeChoice {

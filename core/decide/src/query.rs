@@ -1,5 +1,6 @@
 //! Read-only functions of the [`World`]: the answers to CLI commands, and the configuration of the agent's components.
 
+mod announcements;
 pub(crate) mod check;
 pub(crate) mod denials;
 pub(crate) mod evaluation;
@@ -45,7 +46,9 @@ pub use crate::paths::{
 };
 pub use crate::policy::warnings::policies_without_types;
 pub use crate::segment::{datapath, stations};
-pub use crate::services::has_services;
+pub use crate::services::node::infrastructure;
+pub use crate::services::reach::{has_services, is_only_proxy};
+pub use announcements::{LinkAddress, ignored_annotations, link_addresses, unannounced_addresses};
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
 pub use explain::service::{ServiceTargets, service_targets};
@@ -66,8 +69,5 @@ pub use report::{
     report_route, report_routes, report_uplink,
 };
 pub use resolve::stranded_pods;
-pub use services::{
-    LinkAddress, complete_services, health_checks, link_addresses, report_services, service_addresses,
-    unannounced_addresses, waiting_services,
-};
+pub use services::{complete_services, health_checks, report_services, service_addresses, waiting_services};
 pub use survey::{has_staged_policies, with_staged};

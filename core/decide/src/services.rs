@@ -12,17 +12,18 @@ pub(crate) mod reach;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::IpAddr;
+use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use tartan_dataplane::services::Options;
-use tartan_model::{Cidr, NodeId, ObjectName, Protocol};
+use tartan_model::{Cidr, HostLinks, NodeId, ObjectName, Protocol};
 use tartan_objects::object::PolicyObjectKind;
-use tartan_services::{EndpointSlice, Service, ServiceProxy};
+use tartan_services::{EndpointSlice, Readiness, Service, ServiceProxy};
 
 use crate::{Effects, Scope, Update, World};
 use definitions::Derived;
 use node::Shared;
-pub use reach::has_services;
+pub(crate) use reach::has_services;
 
 /// The agent's settings for Services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,6 +32,8 @@ pub struct ServiceSettings {
     pub node_port_ranges: Option<Vec<Cidr>>,
     /// The ranges that `externalIPs` must be in. `None` allows any address.
     pub external_ip_ranges: Option<Vec<Cidr>>,
+    /// Maximum number of ARP frames, and of NDP frames, that the election sends in a second. `None` selects the default.
+    pub arp_rate_limit: Option<NonZeroU16>,
 }
 
 /// A change of the inputs that only Services have.
@@ -51,6 +54,11 @@ pub enum ServiceUpdate {
     Draining(bool),
     /// Whether the kernel has the table for Services.
     Loaded(bool),
+    /// Whether kube-proxy also runs on this node.
+    OtherProxy(bool),
+    HostLinks(HostLinks),
+    /// The LoadBalancer addresses on this node's links for which no other host than a node answers.
+    Uncontested(BTreeSet<IpAddr>),
 }
 
 /// The addresses of one Service that attract traffic from outside to this node.
@@ -60,6 +68,8 @@ pub(crate) struct Exposed {
     pub(crate) local: BTreeSet<IpAddr>,
     /// The LoadBalancer addresses, if all nodes accept it.
     pub(crate) anywhere: BTreeSet<IpAddr>,
+    /// The LoadBalancer addresses, if only other nodes accept it.
+    pub(crate) elsewhere: BTreeSet<IpAddr>,
 }
 
 /// The results that the next batch must recompute.
@@ -76,9 +86,12 @@ pub struct Services {
     is_listed: bool,
     is_draining: bool,
     is_loaded: bool,
+    has_other_proxy: bool,
     busy_ports: BTreeSet<(Protocol, u16)>,
     silent: BTreeSet<NodeId>,
     silent_names: BTreeSet<String>,
+    host: HostLinks,
+    uncontested: BTreeSet<IpAddr>,
     /// False if there is certainly no stored Service and no container that declares one.
     may_have_definitions: bool,
     derived: Derived,
@@ -101,12 +114,28 @@ impl Services {
         self.table.as_ref()
     }
 
+    pub fn settings(&self) -> &ServiceSettings {
+        &self.settings
+    }
+
+    pub fn uncontested(&self) -> &BTreeSet<IpAddr> {
+        &self.uncontested
+    }
+
+    pub fn host_links(&self) -> &HostLinks {
+        &self.host
+    }
+
     pub fn silent_peers(&self) -> &BTreeSet<NodeId> {
         &self.silent
     }
 
     pub fn is_draining(&self) -> bool {
         self.is_draining
+    }
+
+    pub fn has_other_proxy(&self) -> bool {
+        self.has_other_proxy
     }
 
     pub fn is_loaded(&self) -> bool {
@@ -146,7 +175,13 @@ impl Services {
                 self.is_loaded = is_loaded;
                 return Some(Scope::Node);
             }
+            ServiceUpdate::HostLinks(host) => {
+                self.host = host;
+                return Some(Scope::Node);
+            }
+            ServiceUpdate::Uncontested(addresses) => self.uncontested = addresses,
             ServiceUpdate::Settings(settings) => self.settings = settings,
+            ServiceUpdate::OtherProxy(runs) => self.has_other_proxy = runs,
             ServiceUpdate::Listed => self.is_listed = true,
             ServiceUpdate::BusyPorts(ports) => self.busy_ports = ports,
             ServiceUpdate::SilentPeers(peers) => self.silent = peers,
@@ -179,7 +214,8 @@ impl Services {
         self.stale.node |= matches!(update, Update::ServiceRanges(_) | Update::GossipsAt(_));
         self.is_node_update = matches!(update, Update::Node(..));
         self.stale.definitions |=
-            !matches!(update, Update::PathState(..) | Update::Services(_) | Update::Policy(..));
+            !matches!(update, Update::PathState(..) | Update::Services(_) | Update::Policy(..))
+                || matches!(update, Update::Services(ServiceUpdate::HostLinks(_)));
     }
 
     /// Notes the scopes that another part of the World has made dirty, and adds the one that lists local pods.
@@ -205,6 +241,11 @@ impl Services {
             exposed.anywhere.extend(service.load_balancer_addresses());
         } else if catalog.endpoints(name).any(|endpoint| endpoint.is_ready_on(&self.proxy.settings().node)) {
             exposed.local = service.addresses();
+        } else if catalog.endpoints(name).any(|endpoint| endpoint.readiness == Readiness::Ready) {
+            exposed.elsewhere.extend(service.load_balancer_addresses());
+        }
+        for addresses in [&mut exposed.anywhere, &mut exposed.local] {
+            addresses.retain(|address| self.proxy.may_announce(service, *address));
         }
         let has_changed = old != exposed;
         if service.spec.is_load_balancer() || exposed != Exposed::default() {

@@ -22,6 +22,9 @@ pub enum AddressError {
         /// The rejected text, truncated.
         text: String,
     },
+    /// The text has the form `FIRST-LAST`.
+    #[error("{text:?} is not of the form ADDRESS/LENGTH: write it as {parts}")]
+    Range { text: String, parts: String },
     /// Host bits (the bits after the prefix) are set.
     #[error("{given} has host bits set: write {network}")]
     HostBits {
@@ -107,6 +110,21 @@ impl fmt::Display for Family {
 pub struct Cidr(IpNet);
 
 impl Cidr {
+    /// Parses `FIRST-LAST` into the fewest prefixes that cover exactly these addresses.
+    pub fn split_range(text: &str) -> Option<Vec<Cidr>> {
+        let (first, last) = text.split_once('-')?;
+        let parts: ipnet::IpSubnets = match (first.trim().parse().ok()?, last.trim().parse().ok()?) {
+            (IpAddr::V4(first), IpAddr::V4(last)) if first <= last => {
+                ipnet::Ipv4Subnets::new(first, last, 0).into()
+            }
+            (IpAddr::V6(first), IpAddr::V6(last)) if first <= last => {
+                ipnet::Ipv6Subnets::new(first, last, 0).into()
+            }
+            _ => return None,
+        };
+        Some(parts.map(Cidr).collect())
+    }
+
     /// Returns the range with prefix length `length` that contains `address`, or `None` if `length` is too large for the
     /// family.
     pub fn containing(address: IpAddr, length: u8) -> Option<Cidr> {
@@ -263,6 +281,10 @@ impl TryFrom<IpNet> for Cidr {
 impl FromStr for Cidr {
     type Err = AddressError;
     fn from_str(text: &str) -> Result<Self, AddressError> {
+        if let Some(parts) = Cidr::split_range(text) {
+            let parts: Vec<String> = parts.iter().map(Cidr::to_string).collect();
+            return Err(AddressError::Range { text: shorten(text), parts: parts.join(", ") });
+        }
         let net: IpNet = text.parse().map_err(|_| AddressError::Cidr { text: shorten(text) })?;
         net.try_into()
     }

@@ -3,7 +3,7 @@
 use crate::Node;
 
 /// The generation (version number) of the object kinds and features that this release supports. Each node publishes it.
-pub const KNOWN_KINDS: u32 = 10;
+pub const KNOWN_KINDS: u32 = 11;
 
 /// A capability that agents of some releases lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +44,8 @@ pub enum Feature {
     MissingPolicyTypes,
     /// `spec.lookupRenewal`.
     LookupRenewal,
+    /// `spec.announceOnAllInterfaces`, MetalLB's annotations, and the annotations of IPPools.
+    ExtendedLoadBalancers,
 }
 
 impl Feature {
@@ -67,6 +69,7 @@ impl Feature {
             Feature::NodeKeys | Feature::WireGuard => 8,
             Feature::MissingPolicyTypes => 9,
             Feature::LookupRenewal => 10,
+            Feature::ExtendedLoadBalancers => 11,
         }
     }
 

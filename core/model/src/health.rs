@@ -43,6 +43,9 @@ pub struct HealthSummary {
     pub conditions: Vec<NodeCondition>,
     /// True if the node has a password file, so that it could encrypt.
     pub has_password: bool,
+    /// True if Tartan implements Services on this Kubernetes node, and kube-proxy does not run there.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_only_proxy: bool,
     /// True if `conditions` omits those that only degrade the node, because the store keeps them separately.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_degradations: bool,

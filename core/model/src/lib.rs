@@ -52,6 +52,8 @@ pub use port_block::PortBlock;
 pub use protocol::{InvalidProtocol, ProtocolNumber};
 pub use service_role::{SERVICE_LABEL, SERVICE_PORTS_LABEL, ServiceDeclaration, ServiceRole, ServiceState};
 pub use sleeve::{Cipher, InvalidPublicKey, PublicKey, SleeveEnd};
-pub use uplink::{ChoiceError, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice};
+pub use uplink::{
+    ChoiceError, HostLinks, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice,
+};
 pub use verdict::{Direction, Stage, StageVerdict, Verdict};
 pub use wireguard::WireGuardEnd;

@@ -1,6 +1,7 @@
 //! The uplink, which is the interface that leads to other nodes: its properties, and the ways to select it in the
 //! configuration.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -39,6 +40,15 @@ pub struct RouterLink {
     pub name: IfName,
     /// The node's addresses on this interface, at most one per family.
     pub addresses: Vec<InterfaceAddress>,
+}
+
+/// The links of the host itself, on which LoadBalancer addresses can be announced.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostLinks {
+    /// The Ethernet links that are up, each with the host's addresses in its subnets.
+    pub links: BTreeMap<IfName, Vec<InterfaceAddress>>,
+    /// The gateways of the default routes.
+    pub gateways: BTreeSet<IpAddr>,
 }
 
 /// How the uplink is chosen. An interface whose name is reserved for Tartan is never chosen.

@@ -57,7 +57,7 @@ pub use policy::{
     StagedGlobalNetworkPolicyKind, StagedKubernetesNetworkPolicy, StagedKubernetesNetworkPolicyKind,
     StagedKubernetesSpec, StagedNetworkPolicy, StagedNetworkPolicyKind,
 };
-pub use pool::{AllowedUse, AssignmentMode, IpPool, IpPoolKind, IpPoolSpec, TunnelMode};
+pub use pool::{AllowedUse, AssignmentMode, IpPool, IpPoolKind, IpPoolSpec, LoadBalancerPool, TunnelMode};
 pub use profile::{Profile, ProfileKind, ProfileSpec};
 pub use rule::{
     CalicoRule, EntityRule, HttpMatch, HttpPath, IcmpMatch, RuleAction, RuleMetadata, ServiceAccountMatch,

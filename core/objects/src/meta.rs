@@ -91,6 +91,36 @@ pub struct Annotations {
     pub load_balancer_ipv4_pools: Option<String>,
     #[serde(rename = "projectcalico.org/ipv6pools", default, skip_serializing_if = "Option::is_none")]
     pub load_balancer_ipv6_pools: Option<String>,
+    /// MetalLB's annotations of a Service, under its current and its former prefix.
+    #[serde(rename = "metallb.io/loadBalancerIPs", default, skip_serializing_if = "Option::is_none")]
+    pub metallb_addresses: Option<Box<str>>,
+    #[serde(rename = "metallb.io/address-pool", default, skip_serializing_if = "Option::is_none")]
+    pub metallb_pool: Option<Box<str>>,
+    #[serde(rename = "metallb.io/allow-shared-ip", default, skip_serializing_if = "Option::is_none")]
+    pub metallb_sharing_key: Option<Box<str>>,
+    #[serde(
+        rename = "metallb.universe.tf/loadBalancerIPs",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub old_metallb_addresses: Option<Box<str>>,
+    #[serde(rename = "metallb.universe.tf/address-pool", default, skip_serializing_if = "Option::is_none")]
+    pub old_metallb_pool: Option<Box<str>>,
+    #[serde(
+        rename = "metallb.universe.tf/allow-shared-ip",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub old_metallb_sharing_key: Option<Box<str>>,
+    /// A further name by which Services can request an IPPool. Several pools can have the same.
+    #[serde(rename = "tartan.dev/pool-group", default, skip_serializing_if = "Option::is_none")]
+    pub pool_group: Option<Box<str>>,
+    /// The interfaces on which an IPPool's LoadBalancer addresses are announced, separated by commas, or `none`.
+    #[serde(rename = "tartan.dev/announce-on", default, skip_serializing_if = "Option::is_none")]
+    pub announce_on: Option<Box<str>>,
+    /// A selector of the nodes that announce an IPPool's LoadBalancer addresses.
+    #[serde(rename = "tartan.dev/announce-from", default, skip_serializing_if = "Option::is_none")]
+    pub announce_from: Option<Box<str>>,
     /// When a Service was first applied, in RFC 3339 format. The agent writes it.
     #[serde(rename = "tartan.dev/created", default, skip_serializing_if = "Option::is_none")]
     pub created: Option<String>,

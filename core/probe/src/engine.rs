@@ -501,7 +501,16 @@ impl Engine {
     pub fn used(&mut self, peer: Peer, at: Moment, now: Moment) {
         let Some(ways) = self.peers.get(&peer) else { return };
         let is_traffic = at > ways.touched + PROBE_USE_WINDOW && now.saturating_sub(at) < BUSY_FOR;
-        if is_traffic && (self.busy.len() < MAX_BUSY_PEERS || self.busy.contains_key(&peer)) {
+        if is_traffic {
+            self.prioritize(peer, now);
+        }
+    }
+
+    /// Probes a peer as often as one with traffic, for a while.
+    pub fn prioritize(&mut self, peer: Peer, now: Moment) {
+        if self.peers.contains_key(&peer)
+            && (self.busy.len() < MAX_BUSY_PEERS || self.busy.contains_key(&peer))
+        {
             self.busy.insert(peer, now + BUSY_FOR);
         }
     }

@@ -1,348 +1,313 @@
-//! Elects the node that answers ARP or NDP for a LoadBalancer address.
+//! Elects the *holder* of each floating address on a link: the node whose kernel answers ARP or NDP requests for it.
 //!
-//! Nodes send ARP or NDP requests to find the holder, which is the node that answers for the address. If no host answers, the
-//! candidates claim the address in turn. The election needs neither a store nor a running agent on the holder, and never takes
-//! an address from a holder that works.
+//! Agents list the addresses that they hold in [`Beacon`]s. If a holder sends no beacons, its successors ask its kernel by ARP
+//! or NDP instead, so the election needs neither a store nor a running agent on the holder. An address moves only if its holder
+//! is gone, or if another node can serve it better (docs/decisions/0046-election-by-beacons.md).
+//!
+//! This module does no I/O. Times count from any fixed moment.
 
-use std::collections::BTreeMap;
+mod ballot;
+mod beacon;
+mod claim;
+mod contest;
+mod hosts;
+mod rate;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tartan_dataplane::services::stable_hash;
-use tartan_model::Mac;
+use tartan_model::{Mac, NodeId};
 
-/// The interval at which the highest-ranked candidates send requests, and at which an unanswered request is repeated.
-const FAST_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval at which the holder and the lower-ranked candidates send requests.
-const SLOW_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum average interval between requests from the link's remaining nodes, counted over all these nodes and all addresses.
-const OBSERVER_SPACING: Duration = Duration::from_millis(10);
-const FAST_CANDIDATES: usize = 3;
-/// Maximum number of candidates that would claim an address.
-const MAX_CANDIDATES: usize = 8;
-/// The number of unanswered requests after which a holder counts as gone.
-const MAX_MISSES: u8 = 3;
-/// One in this many requests is broadcast, to detect a second holder. The others go only to the known holder.
-const BROADCAST_EVERY: u32 = 15;
-/// How long a holder waits for a second holder to release the address. A holder whose agent is down never releases it.
-const CONFLICT_TIME: Duration = Duration::from_millis(2500);
-/// How long a holder that is no longer a candidate waits for its successor.
-const HANDOVER_TIME: Duration = Duration::from_secs(3);
-/// How long, and at which interval, a holder repeats its announcement.
-const ANNOUNCE_TIME: Duration = Duration::from_secs(5);
-const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long an address must have no holder, or several, before the problem is reported.
-const REPORT_DELAY: Duration = Duration::from_secs(3);
+pub use ballot::{Ballot, Fitness};
+use beacon::BeaconTimer;
+pub use beacon::{Beacon, Holding};
+pub use claim::Risk;
+use contest::{Contest, Context, SUCCESSORS, Urgency};
+pub use contest::{Holder, Outcome};
+use hosts::Hosts;
+pub use rate::RateLimit;
 
-/// What one node knows about the candidates for an address.
+/// The interval at which [`Election::poll`] must be called.
+pub const TICK: Duration = Duration::from_millis(50);
+/// The average interval between requests for a holder without beacons. It applies both to each sender and to each holder.
+const WATCH_SPACING: Duration = Duration::from_millis(150);
+/// The interval at which a node checks one address for other holders, and repeats one announcement.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of ARP probes that wait for a reply.
+const MAX_PROBES: usize = 16;
+
+/// One node's view of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ballot {
-    own: Arc<str>,
-    /// The candidates, in the order in which they win conflicts. All nodes agree on it.
-    candidates: Vec<Arc<str>>,
-    /// This node's position among the candidates that answer probes.
-    turn: Option<usize>,
-    /// The number of nodes on the link.
-    nodes: u32,
-}
-
-impl Ballot {
-    /// Ranks the candidates. Nodes that do not answer probes stay candidates, but the other nodes do not wait for their turn.
-    pub fn new(
-        address: IpAddr,
-        own: Arc<str>,
-        mut candidates: Vec<Arc<str>>,
-        nodes: usize,
-        is_silent: impl Fn(&str) -> bool,
-    ) -> Ballot {
-        let address = address.to_string();
-        candidates
-            .sort_by_cached_key(|node| (stable_hash(&[address.as_bytes(), node.as_bytes()]), node.clone()));
-        let turn = candidates.iter().filter(|node| !is_silent(node)).position(|node| *node == own);
-        Ballot { own, candidates, turn, nodes: u32::try_from(nodes).unwrap_or(u32::MAX) }
-    }
-
-    pub fn has_candidates(&self) -> bool {
-        !self.candidates.is_empty()
-    }
-
-    fn rank(&self, node: &str) -> Option<usize> {
-        self.candidates.iter().position(|candidate| **candidate == *node)
-    }
+pub struct Cluster {
+    pub own: NodeId,
+    pub members: BTreeSet<NodeId>,
+    /// The nodes that do not answer probes.
+    pub silent: BTreeSet<NodeId>,
+    /// True if this node receives the store's changes, and has applied them.
+    pub is_current: bool,
 }
 
 /// A frame to send.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// An ARP or NDP request for the address, sent to one host or, with `None`, to all hosts.
-    Ask(Option<Mac>),
-    Announce,
+    Beacon(Beacon),
+    /// An ARP or NDP request to one host or, with `None`, to all hosts.
+    Ask(IpAddr, Option<Mac>),
+    /// A request that makes the receiver's kernel stop answering for the address, unless its agent objects.
+    Evict(IpAddr, Mac),
+    Announce(IpAddr),
+    /// The reply to an ARP probe (RFC 5227), which kernels do not answer for a proxy entry.
+    Reply(IpAddr, Mac),
 }
 
-/// One node's state in the election for one address. Times count from any fixed moment.
+/// One node's state in the elections for all addresses of one link.
 #[derive(Debug, Clone)]
 pub struct Election {
-    pub ballot: Ballot,
-    /// The number of addresses that are elected on the link.
-    pub addresses: u32,
-    is_holder: bool,
-    /// The other hosts that answer, each with the number of requests since its last answer.
-    others: BTreeMap<Mac, u8>,
-    asked_at: Option<Duration>,
-    requests: u32,
-    /// The time of the first request that no acceptable holder has answered.
-    unanswered_since: Option<Duration>,
-    conflict_since: Option<Duration>,
-    /// The time since which only hosts that are not known nodes have answered.
-    foreign_since: Option<Duration>,
-    leaving_since: Option<Duration>,
-    announced_at: Option<Duration>,
-    announces_until: Duration,
-    /// The last time at which exactly one host answered, or the start.
-    settled_at: Duration,
+    cluster: Cluster,
+    mac: Mac,
+    hosts: Hosts,
+    contests: BTreeMap<IpAddr, Contest>,
+    beacons: BeaconTimer,
+    probes: Vec<(IpAddr, Mac)>,
+    audit_at: Duration,
+    audits: usize,
 }
 
 impl Election {
-    /// Starts an election. `is_holder` is true if the kernel still answers on behalf of a previous agent.
-    pub fn new(ballot: Ballot, is_holder: bool, now: Duration) -> Election {
+    pub fn new(cluster: Cluster, mac: Mac, now: Duration) -> Election {
         Election {
-            ballot,
-            addresses: 1,
-            is_holder,
-            others: BTreeMap::new(),
-            asked_at: None,
-            requests: 0,
-            unanswered_since: None,
-            conflict_since: None,
-            foreign_since: None,
-            leaving_since: None,
-            announced_at: None,
-            announces_until: now,
-            settled_at: now,
+            cluster,
+            mac,
+            hosts: Hosts::new(now),
+            contests: BTreeMap::new(),
+            beacons: BeaconTimer::default(),
+            probes: Vec::new(),
+            audit_at: now + AUDIT_INTERVAL,
+            audits: 0,
         }
     }
 
-    /// Returns true if this node's kernel must answer for the address.
-    pub fn is_holder(&self) -> bool {
-        self.is_holder
+    pub fn set_cluster(&mut self, cluster: Cluster) {
+        self.hosts.note_members(&cluster);
+        self.cluster = cluster;
     }
 
-    pub fn other_holders(&self) -> impl Iterator<Item = Mac> {
-        self.others.keys().copied()
-    }
-
-    /// Returns true if no host, or more than one, has answered for [`REPORT_DELAY`].
-    pub fn is_unsettled(&self, now: Duration) -> bool {
-        now >= self.settled_at + REPORT_DELAY
-    }
-
-    /// Returns true if a host that is not a node has had the address for a while.
-    pub fn is_foreign(&self, now: Duration) -> bool {
-        !self.is_holder && self.foreign_since.is_some_and(|since| now >= since + REPORT_DELAY)
-    }
-
-    /// Records that another host has answered for the address or announced it. `node` is its name, if it is a known node.
-    pub fn heard(&mut self, mac: Mac, node: Option<&str>, now: Duration) {
-        self.others.insert(mac, 0);
-        self.foreign_since = self.foreign_since.or(Some(now)).filter(|_| node.is_none());
-        let (own, theirs) = (self.ballot.rank(&self.ballot.own), node.map(|node| self.ballot.rank(node)));
-        // A node that is no longer a candidate cannot serve the address, so its answers do not count.
-        let is_acceptable = theirs != Some(None);
-        if is_acceptable {
-            self.unanswered_since = None;
+    /// Sets the addresses to elect. `inherited` has the addresses for which the kernel answers on behalf of a previous agent.
+    pub fn set_ballots(
+        &mut self,
+        ballots: BTreeMap<IpAddr, Ballot>,
+        inherited: &BTreeSet<IpAddr>,
+        now: Duration,
+    ) {
+        self.contests.retain(|address, _| ballots.contains_key(address));
+        for (address, ballot) in ballots {
+            if let Some(contest) = self.contests.get_mut(&address) {
+                contest.ballot = ballot;
+            } else {
+                self.contests
+                    .insert(address, Contest::new(address, ballot, inherited.contains(&address), now));
+            }
         }
-        if !self.is_holder {
+    }
+
+    /// Sets the link's MAC address, and announces a change.
+    pub fn set_mac(&mut self, mac: Mac, now: Duration) {
+        if mac == self.mac {
             return;
         }
-        let is_outranked = own.is_none() || theirs.flatten().is_some_and(|theirs| Some(theirs) < own);
-        let is_lasting = is_acceptable && now >= *self.conflict_since.get_or_insert(now) + CONFLICT_TIME;
-        if is_outranked || is_lasting {
-            self.release();
-        } else {
-            // Clients may have switched to the other holder, so announce the address again.
-            self.announces_until = now + ANNOUNCE_TIME;
+        self.hosts.retire(self.mac, self.cluster.own);
+        self.mac = mac;
+        self.beacons.send_all();
+        for contest in self.contests.values_mut() {
+            contest.announce_again(now);
         }
     }
 
-    /// Advances the election, and returns the frames to send. Call it at least every 100 ms.
-    pub fn poll(&mut self, has_carrier: bool, now: Duration) -> Vec<Message> {
+    /// Records that a MAC address belongs to a node.
+    pub fn identify(&mut self, mac: Mac, node: NodeId) {
+        self.hosts.identify(mac, node);
+    }
+
+    /// Returns true if an answer for one of the addresses would need [`Election::identify`].
+    pub fn is_stranger(&self, address: IpAddr, mac: Mac) -> bool {
+        self.contests.contains_key(&address) && self.hosts.get(mac).is_none()
+    }
+
+    /// Records that another host has answered for an address, or has announced it.
+    pub fn receive_answer(&mut self, address: IpAddr, mac: Mac, now: Duration) {
+        self.hosts.note_frame(mac, now);
+        if let Some(contest) = self.contests.get_mut(&address) {
+            contest.receive_answer(mac, now);
+        }
+    }
+
+    /// Records an ARP or NDP request. `node` is the owner of the address `sender`, if that is a node.
+    pub fn receive_question(
+        &mut self,
+        address: IpAddr,
+        sender: IpAddr,
+        mac: Mac,
+        node: Option<NodeId>,
+        now: Duration,
+    ) {
+        self.hosts.note_frame(mac, now);
+        let Some(contest) = self.contests.get_mut(&address) else { return };
+        if let Some(node) = node {
+            self.hosts.identify(mac, node);
+            // Nodes' kernels rarely resolve an address that a node holds, so the request is probably from an agent.
+            if !contest.is_foreign() {
+                self.hosts.note_agent(mac, now);
+            }
+            if self.hosts.get(mac).is_some_and(|host| !host.sends_beacons(now)) {
+                contest.assume_current(mac);
+            }
+        } else if contest.is_holder() {
+            if sender.is_ipv4() && sender.is_unspecified() && self.probes.len() < MAX_PROBES {
+                self.probes.push((address, mac));
+            }
+            contest.defend(now);
+        }
+    }
+
+    pub fn receive_beacon(&mut self, mac: Mac, beacon: &Beacon, now: Duration) {
+        if beacon.node == self.cluster.own || beacon.covers.is_empty() {
+            return;
+        }
+        if self.hosts.note_beacon(mac, beacon, &self.cluster, now) {
+            self.beacons.send_all();
+        }
+        // Only a present or former member can have this cluster's data.
+        if beacon.held.iter().any(|(address, held)| {
+            self.contests.get(address).is_some_and(|it| it.ballot.revision == held.revision)
+        }) {
+            self.hosts.identify(mac, beacon.node);
+        }
+        let cx = Context { cluster: &self.cluster, hosts: &self.hosts, now };
+        for (address, contest) in self.contests.range_mut(beacon.covers.clone()) {
+            contest.receive_holding(mac, beacon.held.get(address).copied(), &cx);
+        }
+    }
+
+    /// Returns the addresses for which this node's kernel must answer.
+    pub fn held(&self) -> BTreeSet<IpAddr> {
+        self.contests.values().filter(|it| it.is_holder()).map(|it| it.address).collect()
+    }
+
+    pub fn outcomes(&self, now: Duration) -> impl Iterator<Item = (IpAddr, Outcome)> {
+        let cx = Context { cluster: &self.cluster, hosts: &self.hosts, now };
+        self.contests.values().map(move |contest| (contest.address, contest.outcome(&cx)))
+    }
+
+    /// Advances the elections, and returns the frames to send. `limit` is shared by all links, because they may be VLANs of
+    /// one switch port.
+    pub fn poll(&mut self, has_carrier: bool, limit: &mut RateLimit, now: Duration) -> Vec<Message> {
+        self.hosts.poll(&self.cluster, now);
         if !has_carrier {
-            self.release();
-            self.others.clear();
+            self.contests.values_mut().for_each(Contest::disconnect);
             return Vec::new();
         }
-        if self.is_holder && self.ballot.turn.is_none() {
-            let until = *self.leaving_since.get_or_insert(now) + HANDOVER_TIME;
-            if now >= until || !self.ballot.has_candidates() {
-                self.release();
+        self.forget_vanished_holders(now);
+        let cx = Context { cluster: &self.cluster, hosts: &self.hosts, now };
+        let mut held = BTreeMap::new();
+        let mut due = Vec::new();
+        for contest in self.contests.values_mut() {
+            contest.advance(&cx);
+            if let Some(holding) = contest.holding(&cx) {
+                held.insert(contest.address, holding);
             }
-        } else {
-            self.leaving_since = None;
+            due.extend(contest.due(&cx));
         }
-        let turn = self.ballot.turn.filter(|turn| *turn < MAX_CANDIDATES && !self.is_holder);
-        let wait = |turn: usize| FAST_INTERVAL * (u32::from(MAX_MISSES) + turn as u32);
-        if turn.zip(self.unanswered_since).is_some_and(|(turn, since)| now >= since + wait(turn)) {
-            (self.is_holder, self.announced_at, self.announces_until) = (true, None, now + ANNOUNCE_TIME);
-        }
-        let mut messages = Vec::from_iter(self.ask(turn, now));
-        let is_due = self.announced_at.is_none_or(|at| now >= at + ANNOUNCE_INTERVAL);
-        if self.is_holder && is_due && now < self.announces_until {
-            self.announced_at = Some(now);
-            messages.push(Message::Announce);
-        }
-        if self.others.len() + usize::from(self.is_holder) == 1 {
-            self.settled_at = now;
+        let beacons = self.beacons.poll(&self.cluster, self.hosts.was_alone(now), held, now);
+        let mut messages: Vec<Message> = beacons.into_iter().map(Message::Beacon).collect();
+        due.extend(
+            self.probes.drain(..).map(|(address, mac)| (Urgency::Routine, Message::Reply(address, mac))),
+        );
+        due.extend(self.watch(now).into_iter().map(|message| (Urgency::Watch, message)));
+        due.extend(self.audit(now).into_iter().map(|message| (Urgency::Routine, message)));
+        due.sort_by_key(|(urgency, _)| *urgency);
+        for (_, message) in due {
+            let (Message::Ask(address, _)
+            | Message::Evict(address, _)
+            | Message::Announce(address)
+            | Message::Reply(address, _)) = message
+            else {
+                continue;
+            };
+            if let Some(contest) = self.contests.get_mut(&address)
+                && limit.allows(address, now)
+            {
+                contest.note_sent(&message, now);
+                messages.push(message);
+            }
         }
         messages
     }
 
-    fn ask(&mut self, turn: Option<usize>, now: Duration) -> Option<Message> {
-        let has_miss = self.others.values().any(|misses| *misses > 0);
-        let interval = match turn {
-            _ if has_miss || self.conflict_since.is_some() => FAST_INTERVAL,
-            Some(turn) if turn < FAST_CANDIDATES || self.unanswered_since.is_some() => FAST_INTERVAL,
-            None if !self.is_holder => {
-                SLOW_INTERVAL.max(OBSERVER_SPACING * self.ballot.nodes * self.addresses)
-            }
-            _ => SLOW_INTERVAL,
-        };
-        if self.asked_at.is_some_and(|at| now < at + interval) {
-            return None;
+    /// Drops all claims of a node that has stopped answering for one address, so that a failover needs few requests.
+    fn forget_vanished_holders(&mut self, now: Duration) {
+        let mut vanished = BTreeSet::new();
+        for contest in self.contests.values_mut() {
+            vanished.extend(contest.expire_claims(now));
         }
-        (self.asked_at, self.requests) = (Some(now), self.requests.wrapping_add(1));
-        self.others.retain(|_, misses| *misses < MAX_MISSES);
-        self.others.values_mut().for_each(|misses| *misses += 1);
-        if self.others.is_empty() {
-            (self.conflict_since, self.foreign_since) = (None, None);
-        }
-        // A node that becomes a candidate later must still wait for its turn.
-        self.unanswered_since = turn.and(self.unanswered_since.or(Some(now)));
-        let is_routine = !self.is_holder
-            && !has_miss
-            && self.others.len() == 1
-            && !self.requests.is_multiple_of(BROADCAST_EVERY);
-        Some(Message::Ask(self.other_holders().next().filter(|_| is_routine)))
-    }
-
-    fn release(&mut self) {
-        (self.is_holder, self.unanswered_since, self.conflict_since, self.leaving_since) =
-            (false, None, None, None);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NODES: [&str; 4] = ["n0", "n1", "n2", "n3"];
-    const TICK: Duration = Duration::from_millis(100);
-
-    /// Four simulated nodes on one link. Each can be disconnected without noticing it, or lose its agent.
-    struct Link {
-        elections: Vec<Election>,
-        is_cut: [bool; 4],
-        is_down: [bool; 4],
-        now: Duration,
-    }
-
-    fn ballot(own: &str, candidates: &[&str]) -> Ballot {
-        let candidates = candidates.iter().map(|node| Arc::from(*node)).collect();
-        Ballot::new([192, 0, 2, 9].into(), own.into(), candidates, NODES.len(), |_| false)
-    }
-
-    impl Link {
-        fn new() -> Link {
-            let elections = NODES.map(|own| Election::new(ballot(own, &NODES), false, Duration::ZERO)).into();
-            let mut link = Link { elections, is_cut: [false; 4], is_down: [false; 4], now: Duration::ZERO };
-            link.run(20);
-            link
-        }
-
-        fn run(&mut self, ticks: u32) {
-            let mac = |node: usize| Mac::from_bytes([2, 0, 0, 0, 0, node as u8]);
-            for (_, sender) in (0..ticks).flat_map(|tick| (0..4).map(move |sender| (tick, sender))) {
-                self.now += TICK / 4;
-                let sent = if self.is_down[sender] {
-                    Vec::new()
-                } else {
-                    self.elections[sender].poll(true, self.now)
-                };
-                let reached =
-                    (0..4).filter(|other| *other != sender && !self.is_cut[sender] && !self.is_cut[*other]);
-                for (other, message) in
-                    reached.flat_map(|other| sent.iter().map(move |message| (other, *message)))
-                {
-                    let (from, to) = match message {
-                        Message::Announce if !self.is_down[other] => (sender, other),
-                        Message::Ask(to)
-                            if to.is_none_or(|to| to == mac(other)) && self.elections[other].is_holder =>
-                        {
-                            (other, sender)
-                        }
-                        _ => continue,
-                    };
-                    self.elections[to].heard(mac(from), Some(NODES[from]), self.now);
-                }
+        for mac in vanished {
+            if self.hosts.mark_gone_if_quiet(mac, now) {
+                self.contests.values_mut().for_each(|contest| contest.forget(mac, now));
             }
         }
-
-        /// Returns the holders that clients reach.
-        fn holders(&self) -> Vec<usize> {
-            (0..4).filter(|node| self.elections[*node].is_holder && !self.is_cut[*node]).collect()
-        }
     }
 
-    #[test]
-    fn a_holder_keeps_its_address_without_its_agent_and_loses_it_without_its_link() {
-        let mut link = Link::new();
-        let [first] = link.holders()[..] else { panic!("{:?}", link.holders()) };
-        link.is_down[first] = true;
-        link.run(100);
-        assert_eq!(link.holders(), [first]);
-        link.is_cut[first] = true;
-        link.run(12);
-        assert_eq!(link.holders().len(), 1);
-        // The first holder has no agent and cannot release the address, so the second holder releases it.
-        link.is_cut[first] = false;
-        link.run(45);
-        assert_eq!(link.holders(), [first]);
-    }
-
-    #[test]
-    fn one_holder_remains_after_any_cuts() {
-        for seed in 0..500_u32 {
-            let mut link = Link::new();
-            for step in 0..4_u8 {
-                let random = stable_hash(&[&seed.to_be_bytes(), &[step]]);
-                link.is_cut = [0, 1, 2, 3].map(|bit| random >> bit & 1 == 1);
-                link.run((random >> 8) as u32 % 30);
+    /// Returns a request for each holder that sends no beacons, and that this node would succeed.
+    fn watch(&mut self, now: Duration) -> Vec<Message> {
+        let cx = Context { cluster: &self.cluster, hosts: &self.hosts, now };
+        let mut by_holder: BTreeMap<Mac, Vec<&Contest>> = BTreeMap::new();
+        for contest in self.contests.values() {
+            for mac in contest.nodes_without_beacons(&cx) {
+                by_holder.entry(mac).or_default().push(contest);
             }
-            link.is_cut = [false; 4];
-            link.run(30);
-            let holders = link.holders();
-            link.run(100);
-            assert!(holders.len() == 1 && link.holders() == holders, "seed {seed}: {holders:?}");
-            assert!(link.elections.iter().all(|election| !election.is_unsettled(link.now)), "seed {seed}");
         }
+        let mut watched = Vec::new();
+        for (mac, contests) in by_holder {
+            let watchers = (contests.len() * SUCCESSORS).min(self.cluster.members.len().saturating_sub(1));
+            let inheritable = contests.into_iter().filter(|it| it.is_successor(&cx));
+            if let Some(contest) = inheritable.min_by_key(|it| it.asked_at()) {
+                watched.push((mac, contest, watchers));
+            }
+        }
+        let mut messages = Vec::new();
+        for (mac, contest, watchers) in &watched {
+            let interval = WATCH_SPACING * watched.len().max(*watchers).max(2) as u32;
+            if contest.may_ask(now) && self.hosts.start_watch(*mac, interval, now) {
+                messages.push(Message::Ask(contest.address, Some(*mac)));
+            }
+        }
+        messages
     }
 
-    #[test]
-    fn a_holder_that_is_no_longer_a_candidate_answers_until_its_successor_does() {
-        let mut link = Link::new();
-        let first = link.holders()[0];
-        let rest: Vec<&str> = NODES.into_iter().filter(|node| *node != NODES[first]).collect();
-        link.elections.iter_mut().zip(NODES).for_each(|(election, own)| election.ballot = ballot(own, &rest));
-        for _ in 0..20 {
-            link.run(1);
-            assert_eq!(link.holders().len(), 1);
+    /// Returns the slow traffic that finds holders without beacons, and corrects the clients that have missed a move.
+    fn audit(&mut self, now: Duration) -> Vec<Message> {
+        if now < self.audit_at {
+            return Vec::new();
         }
-        assert_ne!(link.holders(), [first]);
-        link.elections.iter_mut().zip(NODES).for_each(|(election, own)| election.ballot = ballot(own, &[]));
-        link.run(60);
-        assert!(
-            link.holders().is_empty()
-                && link.elections.iter().all(|election| election.is_unsettled(link.now))
-        );
+        self.audit_at = now + AUDIT_INTERVAL;
+        let cx = Context { cluster: &self.cluster, hosts: &self.hosts, now };
+        let mut messages = Vec::new();
+        let idle = || self.contests.values().filter(|it| it.may_ask(now));
+        // The nodes take turns with the addresses that no beacon lists, because one host may have to answer them all.
+        self.audits = (self.audits + 1) % self.cluster.members.len().max(2);
+        let has_turn = self.audits == self.cluster.members.range(..self.cluster.own).count();
+        let unlisted = idle().filter(|it| has_turn && !it.is_listed(&cx));
+        if let Some(contest) = unlisted.min_by_key(|it| it.asked_at()) {
+            messages.push(Message::Ask(contest.address, None));
+        } else if let Some(contest) = idle().filter(|it| it.is_holder()).min_by_key(|it| it.asked_at()) {
+            messages.push(Message::Ask(contest.address, None));
+        }
+        let refreshes = self.contests.values().filter_map(|it| Some((it.refresh_at()?, it.address)));
+        if let Some((at, address)) = refreshes.min()
+            && now >= at
+        {
+            messages.push(Message::Announce(address));
+        }
+        messages
     }
 }

@@ -11,6 +11,7 @@ mod catalog;
 pub mod election;
 #[cfg(test)]
 mod fixtures;
+mod infrastructure;
 pub mod labels;
 pub mod load_balancer;
 pub mod node_ports;
@@ -21,6 +22,7 @@ mod slice;
 pub mod stale_flows;
 
 pub use catalog::Catalog;
+pub use infrastructure::Infrastructure;
 pub use proxy::{Conflict, NodeSettings, ServiceProxy};
 pub use selection::{Target, targets, why_unserved};
 pub use service::{Exposure, Ingress, Service};

@@ -1,14 +1,20 @@
 //! Chooses the addresses of Services of type LoadBalancer. The Services' status is the only record of assigned
 //! addresses, so deleting a Service releases its address.
 
+pub(crate) mod metallb;
+mod request;
+mod users;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_model::{Cidr, Family, ObjectName};
-use tartan_objects::calico::{AssignmentMode, IpPoolSpec};
+use tartan_objects::calico::{AssignmentMode, IpPool};
 use thiserror::Error;
 
 use crate::Service;
+use request::{Request, load_balancer_ip};
+use users::Users;
 
 /// The `loadBalancerClass` of the Services that ask for an address from an IPPool.
 const CLASS: &str = "calico";
@@ -21,13 +27,15 @@ pub const POOLS: [(Family, &str); 2] =
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
     /// All IPPools, by name.
-    pub pools: BTreeMap<String, IpPoolSpec>,
+    pub pools: BTreeMap<String, IpPool>,
     /// The ranges of each IPReservation. A Service gets a reserved address only if it requests that exact address.
     pub reserved: BTreeMap<String, Vec<Cidr>>,
     /// The pools of each ClusterNetwork.
     pub networks: BTreeMap<String, Vec<Cidr>>,
-    /// The addresses of nodes that lie in a pool for load balancers.
-    pub node_addresses: BTreeSet<IpAddr>,
+    /// The [addresses](crate::Infrastructure::addresses) of nodes, routers and the store.
+    pub infrastructure: BTreeSet<IpAddr>,
+    /// The DNS resolvers by which agents find the store. They count as reserved.
+    pub resolvers: BTreeSet<IpAddr>,
     /// True if only Services with the [`CLASS`], a Calico annotation or `spec.loadBalancerIP` get an address.
     pub only_on_request: bool,
     /// Outside Kubernetes, the Services that are about to be stored. No address is chosen for other Services, because an
@@ -35,7 +43,7 @@ pub struct Settings {
     pub being_stored: Option<BTreeSet<ObjectName>>,
 }
 
-/// The reason why a Service lacks an address.
+/// The reason why a Service lacks an address, or lacks the requested one.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Problem {
     #[error("the annotation {0} is not a JSON list of strings")]
@@ -46,11 +54,24 @@ pub enum Problem {
     WrongFamily(IpAddr),
     #[error("the requested address {0} is in no enabled IPPool with allowedUses: [LoadBalancer]")]
     NotInPool(IpAddr),
-    #[error("the requested address {0} is in use")]
+    #[error(
+        "the requested address {0} is in use by a node, a router, the store or a pool for pods, or is a broadcast address"
+    )]
     InUse(IpAddr),
+    #[error("{0} is in use by Service {1}; the two Services cannot share it, because {2}")]
+    NotShared(IpAddr, ObjectName, String),
+    #[error("the requested address {0} is not in the requested pool")]
+    OtherPool(IpAddr),
+    #[error(
+        "it keeps {0}, although a MetalLB annotation requests another address or pool; to change the address, delete the Service \
+         and create it again"
+    )]
+    Kept(IpAddr),
     #[error("{0:?} is not an enabled {1} IPPool with allowedUses: [LoadBalancer]")]
     UnknownPool(String, Family),
-    #[error("no {0} IPPool with allowedUses: [LoadBalancer] is available to this Service; create one")]
+    #[error(
+        "no {0} IPPool with allowedUses: [LoadBalancer] is available to this Service; create one, or request one"
+    )]
     NoPool(Family),
     #[error("the {0} IPPools for this Service have no free address; add a pool")]
     Exhausted(Family),
@@ -65,13 +86,6 @@ pub struct Assignment<'a> {
     pub problems: Vec<Problem>,
 }
 
-/// What a Service requests for one address family.
-enum Request {
-    Address(IpAddr),
-    Pools(Vec<String>),
-    Any,
-}
-
 impl Settings {
     /// Returns true if some IPPool is for load balancers.
     pub fn has_pools(&self) -> bool {
@@ -80,34 +94,35 @@ impl Settings {
 
     /// Returns true if an address is in a pool for load balancers.
     pub fn contains(&self, address: IpAddr) -> bool {
-        self.ranges().any(|(_, range, _)| range.contains(address))
+        self.ranges().any(|(range, _)| range.contains(address))
     }
 
     /// Returns true if [`plan`] needs the labels of namespaces.
     pub fn selects_namespaces(&self) -> bool {
-        self.ranges().any(|(_, _, spec)| spec.namespace_selector.is_some())
+        self.ranges().any(|(_, pool)| pool.spec.namespace_selector.is_some())
     }
 
-    fn ranges(&self) -> impl Iterator<Item = (&String, Cidr, &IpPoolSpec)> {
-        self.pools.iter().filter_map(|(name, spec)| Some((name, spec.load_balancer_range()?, spec)))
+    fn ranges(&self) -> impl Iterator<Item = (Cidr, &IpPool)> {
+        self.pools.values().filter_map(|pool| Some((pool.spec.load_balancer_range()?, pool)))
     }
 
-    fn enabled(&self, family: Family) -> impl Iterator<Item = (&String, Cidr, &IpPoolSpec)> {
-        self.ranges().filter(move |(_, range, spec)| range.family() == family && !spec.disabled)
+    fn enabled(&self, family: Family) -> impl Iterator<Item = (Cidr, &IpPool)> {
+        self.ranges().filter(move |(range, pool)| range.family() == family && !pool.spec.disabled)
     }
 
-    /// Returns the addresses of pods and nodes. Assigning one of them to a Service would hijack its traffic.
+    /// Returns the addresses of pods and of the infrastructure. Assigning one of them to a Service would hijack its traffic.
     fn occupied(&self) -> impl Iterator<Item = Cidr> {
-        let pools = self.pools.values().filter(|spec| spec.is_for_pods() && !spec.disabled);
+        let pools =
+            self.pools.values().map(|pool| &pool.spec).filter(|spec| spec.is_for_pods() && !spec.disabled);
         let of_pods = pools.filter_map(|spec| spec.cidr).chain(self.networks.values().flatten().copied());
-        of_pods.chain(self.node_addresses.iter().copied().map(Cidr::host))
+        of_pods.chain(self.infrastructure.iter().copied().map(Cidr::host))
     }
 
     /// Returns true if the addresses of a Service come from the IPPools.
     fn manages(&self, service: &Service) -> bool {
         let mut keys = POOLS.map(|(_, key)| key).into_iter().chain([ADDRESSES]);
         let asks = keys.any(|key| service.annotation(key).is_some());
-        let is_wanted = !self.only_on_request || requested_address(service).is_some();
+        let is_wanted = !self.only_on_request || load_balancer_ip(service).is_some();
         // An address outside the pools means that another controller, such as a cloud provider's, was faster.
         let is_foreign = |ingress: Option<IpAddr>| {
             self.being_stored.is_none() && ingress.is_none_or(|it| !self.contains(it))
@@ -126,64 +141,78 @@ impl Settings {
         family: Family,
         labels: &BTreeMap<String, String>,
     ) -> Result<Vec<Cidr>, Problem> {
-        if let Request::Pools(names) = request {
-            let named = |text: &String| {
-                let found = self
-                    .enabled(family)
-                    .find(|(name, range, _)| *name == text || text.parse().ok() == Some(*range));
-                found.map(|(_, range, _)| range).ok_or_else(|| Problem::UnknownPool(text.clone(), family))
-            };
-            return names.iter().map(named).collect();
+        let mut ranges = Vec::new();
+        for name in &request.pools {
+            let mut named = self.enabled(family).filter(|(_, pool)| is_named(pool, name)).peekable();
+            if named.peek().is_none() {
+                return Err(Problem::UnknownPool(name.clone(), family));
+            }
+            ranges.extend(named.map(|(range, _)| range));
         }
-        let automatic = self.enabled(family).filter(|(_, _, spec)| {
-            spec.assignment_mode != Some(AssignmentMode::Manual)
-                && spec.namespace_selector.as_ref().is_none_or(|selector| selector.matches(labels))
-        });
-        let ranges: Vec<Cidr> = automatic.map(|(_, range, _)| range).collect();
+        if request.pools.is_empty() {
+            let automatic = self.enabled(family).filter(|(_, pool)| {
+                pool.spec.assignment_mode != Some(AssignmentMode::Manual)
+                    && pool.spec.namespace_selector.as_ref().is_none_or(|selector| selector.matches(labels))
+            });
+            ranges.extend(automatic.map(|(range, _)| range));
+        }
         if ranges.is_empty() { Err(Problem::NoPool(family)) } else { Ok(ranges) }
     }
 
-    /// Returns true if a Service's current address still satisfies its request. Disabling or deleting a pool does not
-    /// revoke an address, unless the Service requests a deleted pool explicitly.
-    fn still_fits(&self, request: &Request, address: IpAddr) -> bool {
-        match request {
-            Request::Address(wanted) => *wanted == address,
-            Request::Pools(names) => {
-                let is_named = |name: &String, range: Cidr| {
-                    names.iter().any(|it| it == name || it.parse().ok() == Some(range))
-                };
-                self.ranges().any(|(name, range, _)| range.contains(address) && is_named(name, range))
-            }
-            Request::Any => true,
-        }
+    /// Returns true if an address satisfies a request. Disabling or deleting a pool does not revoke an address, unless the
+    /// Service requests a deleted pool explicitly.
+    fn fits(&self, request: &Request, address: IpAddr) -> bool {
+        let has_it = |name: &String| {
+            self.ranges().any(|(range, pool)| range.contains(address) && is_named(pool, name))
+        };
+        request.address.is_none_or(|wanted| wanted == address)
+            && (request.pools.is_empty() || request.pools.iter().any(has_it))
     }
 
     fn choose(
         &self,
-        request: &Request,
-        family: Family,
+        service: &Service,
+        (family, request): (Family, &Request),
         labels: &BTreeMap<String, String>,
-        used: &BTreeSet<IpAddr>,
+        users: &Users<'_>,
     ) -> Result<IpAddr, Problem> {
-        if let Request::Address(address) = *request {
-            if !self.enabled(family).any(|(_, range, _)| range.contains(address)) {
+        if let Some(address) = request.address {
+            if !self.enabled(family).any(|(range, _)| range.contains(address)) {
                 return Err(Problem::NotInPool(address));
             }
-            let is_used = used.contains(&address) || self.occupied().any(|range| range.contains(address));
-            return if is_used { Err(Problem::InUse(address)) } else { Ok(address) };
+            if !self.fits(request, address) {
+                return Err(Problem::OtherPool(address));
+            }
+            if self.occupied().any(|range| range.contains(address)) {
+                return Err(Problem::InUse(address));
+            }
+            return users.admit(address, service).map(|()| address);
         }
-        let excluded = Cidr::aggregate(self.reserved.values().flatten().copied().chain(self.occupied()));
+        let reserved =
+            self.reserved.values().flatten().copied().chain(self.resolvers.iter().copied().map(Cidr::host));
+        let excluded = Cidr::aggregate(reserved.chain(self.occupied()));
         let ranges = self.candidates(request, family, labels)?;
-        ranges
-            .into_iter()
-            .find_map(|range| free_address(range, &excluded, used))
-            .ok_or(Problem::Exhausted(family))
+        let is_in = |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.contains(address));
+        let shared = users.shareable(service).find(|it| is_in(&ranges, *it) && !is_in(&excluded, *it));
+        let free = || ranges.iter().find_map(|range| free_address(*range, &excluded, users));
+        let address = shared.or_else(free).ok_or(Problem::Exhausted(family))?;
+        if self.being_stored.as_ref().is_some_and(|all| !all.contains(&service.name)) {
+            return Err(Problem::NotStored(family));
+        }
+        Ok(address)
     }
+}
+
+/// Returns true if a text is a pool's name, its group or its range.
+fn is_named(pool: &IpPool, text: &str) -> bool {
+    pool.metadata.name.as_str() == text
+        || pool.metadata.annotations.pool_group.as_deref() == Some(text)
+        || text.parse().ok() == pool.spec.cidr
 }
 
 /// Returns the lowest free address of a range. The range's first address is used last, because some clients treat it as
 /// a network address.
-fn free_address(range: Cidr, excluded: &[Cidr], used: &BTreeSet<IpAddr>) -> Option<IpAddr> {
+fn free_address(range: Cidr, excluded: &[Cidr], users: &Users<'_>) -> Option<IpAddr> {
     let mut position = 1;
     while let Some(address) = range.nth(position) {
         match excluded.iter().find(|other| other.contains(address)) {
@@ -191,73 +220,66 @@ fn free_address(range: Cidr, excluded: &[Cidr], used: &BTreeSet<IpAddr>) -> Opti
                 Some(last) => position = last + 1,
                 None => break,
             },
-            None if used.contains(&address) => position += 1,
+            None if users.is_used(address) => position += 1,
             None => return Some(address),
         }
     }
     Some(range.first())
-        .filter(|first| !used.contains(first) && !excluded.iter().any(|other| other.contains(*first)))
+        .filter(|first| !users.is_used(*first) && !excluded.iter().any(|other| other.contains(*first)))
 }
 
-fn requested_address(service: &Service) -> Option<&str> {
-    service.spec.load_balancer_ip.as_deref().filter(|address| !address.is_empty())
-}
-
-fn list(service: &Service, key: &'static str) -> Result<Vec<String>, Problem> {
-    service
-        .annotation(key)
-        .map_or(Ok(Vec::new()), |text| serde_json::from_str(text).map_err(|_| Problem::BadAnnotation(key)))
-}
-
-/// Returns what a Service requests for each of its address families.
-fn requests(service: &Service) -> Result<BTreeMap<Family, Request>, Problem> {
-    let families = service.families();
-    let mut texts = list(service, ADDRESSES)?;
-    texts.extend(requested_address(service).filter(|_| texts.is_empty()).map(str::to_owned));
-    let mut requests = BTreeMap::new();
-    for text in texts {
-        let address: IpAddr = text.parse().map_err(|_| Problem::BadAddress(text))?;
-        let family = Family::of(address);
-        if !families.contains(&family) || requests.insert(family, Request::Address(address)).is_some() {
-            return Err(Problem::WrongFamily(address));
+impl<'a> Assignment<'a> {
+    /// Starts with a Service's current addresses, except the duplicates of older Services' addresses.
+    fn current(service: &'a Service, older: &mut Users<'a>) -> Assignment<'a> {
+        let mut assignment = Assignment { service, addresses: BTreeMap::new(), problems: Vec::new() };
+        for family in service.families() {
+            let mut addresses = service.load_balancer_addresses().filter(|it| Family::of(*it) == family);
+            let Some(address) = addresses.find(|it| !older.is_duplicate(*it, service)) else { continue };
+            assignment.problems.extend(older.admit(address, service).err());
+            assignment.addresses.insert(family, address);
+            older.add(address, service);
         }
+        assignment
     }
-    for (family, key) in POOLS.into_iter().filter(|(family, _)| families.contains(family)) {
-        let pools = list(service, key)?;
-        requests.entry(family).or_insert(if pools.is_empty() { Request::Any } else { Request::Pools(pools) });
+
+    /// Returns the requests for the families in which the Service needs a new address.
+    fn open_requests(&mut self, settings: &Settings) -> Result<Vec<(Family, Request)>, Problem> {
+        let initial = request::initial(self.service);
+        self.problems.extend(initial.clone().err());
+        let mut open = Vec::new();
+        for (family, binding) in request::binding(self.service)? {
+            let initial = initial.as_ref().ok().and_then(|all| all.get(&family));
+            match self.addresses.get(&family) {
+                Some(address) if settings.fits(&binding, *address) => {
+                    if initial.is_some_and(|request| !settings.fits(request, *address)) {
+                        self.problems.push(Problem::Kept(*address));
+                    }
+                }
+                _ if binding != Request::default() => open.push((family, binding)),
+                _ => open.extend(initial.map(|request| (family, request.clone()))),
+            }
+        }
+        Ok(open)
     }
-    Ok(requests)
 }
 
 /// Returns the addresses that the managed Services should have. `namespaces` has the labels of each namespace.
 ///
 /// A Service keeps its current address while the address that it requests is unavailable. If two Services have the same
-/// address, the older one keeps it.
+/// address and cannot share it, the older one keeps it.
 pub fn plan<'a>(
     settings: &Settings,
     services: &'a [Service],
     namespaces: &BTreeMap<String, BTreeMap<String, String>>,
 ) -> Vec<Assignment<'a>> {
-    let (mut managed, others): (Vec<&Service>, Vec<&Service>) =
-        services.iter().partition(|it| settings.manages(it));
+    let mut managed: Vec<&Service> = services.iter().filter(|it| settings.manages(it)).collect();
     managed.sort_by_key(|service| (&service.created, &service.name));
-    let mut used: BTreeSet<IpAddr> = others.iter().flat_map(|service| service.addresses()).collect();
-    let (mut assignments, mut open) = (Vec::new(), Vec::new());
-    for (index, service) in managed.iter().copied().enumerate() {
-        let mut assignment = Assignment { service, addresses: BTreeMap::new(), problems: Vec::new() };
-        let families = service.families();
-        for address in
-            service.load_balancer_addresses().filter(|address| families.contains(&Family::of(*address)))
-        {
-            // Keep the address unless an older managed Service has it. Unmanaged Services do not count.
-            let is_taken = || {
-                assignments.iter().any(|it: &Assignment<'_>| it.addresses.values().any(|it| *it == address))
-            };
-            if used.insert(address) || !is_taken() {
-                assignment.addresses.entry(Family::of(address)).or_insert(address);
-            }
-        }
-        match requests(service) {
+    let mut older = Users::default();
+    let mut assignments = Vec::new();
+    let mut open = Vec::new();
+    for (index, service) in managed.into_iter().enumerate() {
+        let mut assignment = Assignment::current(service, &mut older);
+        match assignment.open_requests(settings) {
             Ok(requests) => {
                 open.extend(requests.into_iter().map(|(family, request)| (index, family, request)))
             }
@@ -265,36 +287,28 @@ pub fn plan<'a>(
         }
         assignments.push(assignment);
     }
-    used.extend(managed.iter().flat_map(|service| service.addresses()));
+    let mut users = Users::default();
+    for service in services {
+        service.addresses().into_iter().for_each(|address| users.add(address, service));
+    }
     // Serve requests for specific addresses first, so that Services without a preference cannot take those addresses.
-    open.sort_by_key(|(.., request)| !matches!(request, Request::Address(_)));
-    let (no_labels, mut assigned) = (BTreeMap::new(), BTreeSet::new());
+    open.sort_by_key(|(.., request)| request.address.is_none());
+    let no_labels = BTreeMap::new();
     for (index, family, request) in open {
         let Some(assignment) = assignments.get_mut(index) else { continue };
-        if assignment.addresses.get(&family).is_some_and(|address| settings.still_fits(&request, *address)) {
-            continue;
-        }
         let labels = namespaces.get(assignment.service.namespace()).unwrap_or(&no_labels);
-        // A Service may request one of its own external addresses.
-        let is_own = |address: &IpAddr| {
-            let holders = services.iter().filter(|it| it.addresses().contains(address));
-            holders.map(|it| &it.name).eq([&assignment.service.name]) && !assigned.contains(address)
-        };
-        let nothing = BTreeSet::new();
-        let taken =
-            if matches!(&request, Request::Address(address) if is_own(address)) { &nothing } else { &used };
-        let may_choose =
-            settings.being_stored.as_ref().is_none_or(|all| all.contains(&assignment.service.name));
-        match settings.choose(&request, family, labels, taken) {
-            Ok(_) if !may_choose && !matches!(request, Request::Address(_)) => {
-                assignment.problems.push(Problem::NotStored(family));
-            }
+        match settings.choose(assignment.service, (family, &request), labels, &users) {
             Ok(address) => {
-                used.insert(address);
-                assigned.insert(address);
+                users.add(address, assignment.service);
                 assignment.addresses.insert(family, address);
             }
             Err(problem) => assignment.problems.push(problem),
+        }
+    }
+    for Assignment { service, addresses, problems } in &mut assignments {
+        if service.spec.ip_family_policy.as_deref() == Some("PreferDualStack") && !addresses.is_empty() {
+            let is_optional = |family: &Family| !addresses.contains_key(family);
+            problems.retain(|it| !matches!(it, Problem::NoPool(family) | Problem::UnknownPool(_, family) if is_optional(family)));
         }
     }
     assignments
@@ -307,7 +321,14 @@ mod tests {
     use super::*;
 
     fn settings(pools: &Value) -> Settings {
-        Settings { pools: serde_json::from_value(pools.clone()).unwrap(), ..Settings::default() }
+        let mut settings = Settings::default();
+        for (name, spec) in pools.as_object().unwrap() {
+            let group = if name == "v4" { "public" } else { "private" };
+            let metadata = json!({"name": name, "annotations": {"tartan.dev/pool-group": group}});
+            let pool = json!({"apiVersion": "projectcalico.org/v3", "kind": "IPPool", "metadata": metadata, "spec": spec});
+            settings.pools.insert(name.clone(), serde_json::from_value(pool).unwrap());
+        }
+        settings
     }
 
     fn two_families() -> Settings {
@@ -318,7 +339,7 @@ mod tests {
     }
 
     fn service(name: &str, annotations: &Value, spec: &Value, ingress: &[&str]) -> Service {
-        let mut full = json!({"type": "LoadBalancer", "ipFamilies": ["IPv4"]});
+        let mut full = json!({"type": "LoadBalancer", "ipFamilies": ["IPv4"], "ports": [{"port": 80}]});
         full.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
         let ingress: Vec<Value> = ingress.iter().map(|ip| json!({"ip": ip})).collect();
         let metadata = json!({"name": name, "namespace": "shop", "annotations": annotations});
@@ -336,7 +357,10 @@ mod tests {
     fn planned(settings: &Settings, services: &[Service]) -> Vec<String> {
         let line = |it: Assignment<'_>| {
             let addresses = it.addresses.values().map(ToString::to_string);
-            let parts = addresses.chain(it.problems.iter().map(|problem| format!("{problem:?}")));
+            let parts = addresses.chain(it.problems.iter().map(|problem| match problem {
+                Problem::NotShared(_, other, _) => format!("NotShared({other})"),
+                _ => format!("{problem:?}"),
+            }));
             format!("{} {}", it.service.name.name, parts.collect::<Vec<_>>().join(" "))
         };
         plan(settings, services, &BTreeMap::new()).into_iter().map(line).collect()
@@ -374,11 +398,69 @@ mod tests {
             "a 198.51.100.2 2001:db8::1",
             "b 198.51.100.1",
             "c 203.0.113.1",
-            "d InUse(198.51.100.1)",
+            "d NotShared(shop/b)",
             "e BadAnnotation(\"projectcalico.org/loadBalancerIPs\")",
             "f NotInPool(192.0.2.1)",
         ];
         assert_eq!(planned(&two_families(), &services), expected);
+    }
+
+    #[test]
+    fn metallb_annotations_choose_only_the_first_address() {
+        let dual = json!({"ipFamilies": ["IPv4", "IPv6"]});
+        for (addresses, pool) in metallb::ADDRESSES.into_iter().zip(metallb::POOL) {
+            let services = [
+                service("a", &json!({addresses: "203.0.113.9, 2001:db8::9"}), &dual, &[]),
+                service("b", &json!({pool: "private"}), &dual, &[]),
+                service("c", &json!({pool: "manual"}), &json!({}), &["198.51.100.1"]),
+                service("d", &json!({addresses: "203.0.113.8"}), &json!({}), &["198.51.100.2"]),
+                service("e", &json!({addresses: "203.0.113.7", pool: "public"}), &json!({}), &[]),
+                service("f", &json!({pool: "absent"}), &json!({}), &[]),
+                service("g", &json!({addresses: "x"}), &json!({}), &[]),
+            ];
+            let expected = [
+                "a 203.0.113.9 2001:db8::9",
+                "b 203.0.113.1 2001:db8::1",
+                "c 198.51.100.1 Kept(198.51.100.1)",
+                "d 198.51.100.2 Kept(198.51.100.2)",
+                "e OtherPool(203.0.113.7)",
+                "f UnknownPool(\"absent\", Ipv4)",
+                "g BadAddress(\"x\")",
+            ];
+            assert_eq!(planned(&two_families(), &services), expected);
+        }
+    }
+
+    #[test]
+    fn services_with_the_same_key_share_an_address() {
+        const SHARED: &str = "198.51.100.2";
+        let [key, old_key] = metallb::SHARING_KEY.map(|key| json!({key: "dns"}));
+        let port = |port: u16| json!({"loadBalancerIP": SHARED, "ports": [{"port": port}]});
+        let local = |port: u16| json!({"externalTrafficPolicy": "Local", "selector": {"app": port.to_string()}, "ports": [{"port": port}]});
+        let services = [
+            service("a", &key, &port(53), &[SHARED]),
+            service("b", &old_key, &json!({"ports": [{"port": 53, "protocol": "UDP"}]}), &[SHARED]),
+            service("c", &key, &port(22), &[]),
+            service("d", &key, &port(22), &[]),
+            service("e", &json!({}), &port(25), &[]),
+            service("f", &key, &local(81), &[]),
+            service("g", &key, &local(82), &[]),
+        ];
+        let expected = [
+            "a 198.51.100.2",
+            "b 198.51.100.2",
+            "c 198.51.100.2",
+            "d NotShared(shop/c)",
+            "e NotShared(shop/a)",
+            "f 198.51.100.2",
+            "g 198.51.100.1",
+        ];
+        assert_eq!(planned(&two_families(), &services), expected);
+        let without_keys = [plain("a", &[SHARED]), service("b", &json!({}), &port(22), &[SHARED])];
+        assert_eq!(
+            planned(&two_families(), &without_keys),
+            ["a 198.51.100.2", "b 198.51.100.2 NotShared(shop/a)"]
+        );
     }
 
     #[test]
@@ -402,12 +484,20 @@ mod tests {
     #[test]
     fn addresses_of_nodes_and_pods_are_not_assigned() {
         let settings = Settings {
-            node_addresses: BTreeSet::from(["198.51.100.1".parse().unwrap()]),
+            infrastructure: BTreeSet::from(["198.51.100.1".parse().unwrap()]),
             networks: BTreeMap::from([("default".to_owned(), vec!["198.51.100.2/32".parse().unwrap()])]),
             ..two_families()
         };
         let asks = service("b", &json!({ADDRESSES: "[\"198.51.100.1\"]"}), &json!({}), &[]);
         assert_eq!(planned(&settings, &[plain("a", &[]), asks]), ["a 198.51.100.3", "b InUse(198.51.100.1)"]);
+    }
+
+    #[test]
+    fn a_resolvers_address_is_assigned_only_on_request() {
+        let settings = Settings { resolvers: BTreeSet::from([[198, 51, 100, 1].into()]), ..two_families() };
+        assert_eq!(planned(&settings, &[plain("a", &[])]), ["a 198.51.100.2"]);
+        let dns = service("dns", &json!({}), &json!({"loadBalancerIP": "198.51.100.1"}), &[]);
+        assert_eq!(planned(&settings, &[dns]), ["dns 198.51.100.1"]);
     }
 
     #[test]

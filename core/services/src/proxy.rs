@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tartan_dataplane::services::{Affinity, Balancer, Frontend, Host, MAX_ENDPOINTS, stable_hash};
 use tartan_model::{Cidr, ObjectName, Protocol};
+use tartan_objects::calico::LoadBalancerPool;
 use tartan_objects::service::ServicePort;
 use thiserror::Error;
 
 use crate::selection::{nearest, usable};
-use crate::{Catalog, EndpointSlice, Exposure, Readiness, Service, Target, targets};
+use crate::{Catalog, EndpointSlice, Exposure, Infrastructure, Readiness, Service, Target, targets};
 
 /// Maximum number of distinct affinity timeouts. Each needs rules of its own.
 const MAX_TIMEOUTS: usize = 32;
@@ -27,7 +29,17 @@ pub struct NodeSettings {
     /// The ranges that `externalIPs` must be in. `None` allows any address.
     pub external_ip_ranges: Option<Vec<Cidr>>,
     /// The pools from which Tartan assigns LoadBalancer addresses.
-    pub pools: Vec<Cidr>,
+    pub pools: Vec<LoadBalancerPool>,
+    /// The ranges from which cluster IPs are assigned.
+    pub service_ranges: Vec<Cidr>,
+    pub infrastructure: Infrastructure,
+}
+
+impl NodeSettings {
+    /// Returns the smallest pool that contains an address.
+    pub fn pool_of(&self, address: IpAddr) -> Option<&LoadBalancerPool> {
+        self.pools.iter().filter(|pool| pool.range.contains(address)).max_by_key(|pool| pool.range.length())
+    }
 }
 
 /// The reason why a frontend is not served, or only in part.
@@ -45,6 +57,10 @@ pub enum Conflict {
     OwnPort(Protocol, u16),
     #[error("{0} is not served, because the address is outside the agent's external_ip_ranges")]
     Forbidden(Frontend),
+    #[error(
+        "{0} is not served, because it is {1}; choose another address, or delete the Service and create it again"
+    )]
+    Infrastructure(Frontend, &'static str),
     #[error("only the first {MAX_ENDPOINTS} endpoints of {0} get connections")]
     TooManyEndpoints(Frontend),
 }
@@ -229,7 +245,12 @@ impl ServiceProxy {
             |ranges: &[Cidr]| host.address().is_some_and(|it| ranges.iter().any(|range| range.contains(it)));
         if let Some(owner) = self.owner(frontend).filter(|owner| owner.name != service.name) {
             Some(Conflict::Taken(frontend, owner.name.clone()))
-        } else if settings.own_ports.contains(&(protocol, port)) && !self.owns_address(frontend, exposure) {
+        } else if let Some(conflict) = self.infrastructure_conflict(service, frontend, exposure) {
+            Some(conflict)
+        } else if settings.own_ports.contains(&(protocol, port))
+            && exposure != Exposure::ClusterIp
+            && !self.owns_address(service, frontend, exposure)
+        {
             Some(Conflict::OwnPort(protocol, port))
         } else if exposure == Exposure::NodePort && settings.busy_ports.contains(&(protocol, port)) {
             Some(Conflict::PortInUse(protocol, port))
@@ -242,10 +263,92 @@ impl ServiceProxy {
         }
     }
 
-    fn owns_address(&self, frontend: Frontend, exposure: Exposure) -> bool {
-        let is_in_pool = |address| self.settings.pools.iter().any(|pool| pool.contains(address));
-        exposure == Exposure::ClusterIp
-            || exposure == Exposure::LoadBalancer && frontend.host.address().is_some_and(is_in_pool)
+    /// Returns the conflict of a frontend that would take traffic from a router or from the store.
+    pub fn infrastructure_conflict(
+        &self,
+        service: &Service,
+        frontend: Frontend,
+        exposure: Exposure,
+    ) -> Option<Conflict> {
+        let address = frontend.host.address()?;
+        let infrastructure = &self.settings.infrastructure;
+        if let Some(description) = infrastructure.forbids(address) {
+            return Some(Conflict::Infrastructure(frontend, description));
+        }
+        let is_store_port = infrastructure.store.contains(&SocketAddr::new(address, frontend.port));
+        let is_assigned = match exposure {
+            Exposure::ClusterIp => true,
+            Exposure::LoadBalancer => {
+                self.settings.pool_of(address).is_some() && !infrastructure.nodes.contains(&address)
+            }
+            Exposure::NodePort | Exposure::ExternalIp => false,
+        };
+        // The store's host may be a node or a floating address, whose other ports Services can use.
+        if (is_store_port || is_assigned)
+            && infrastructure.is_store_host(address)
+            && !self.leads_to_store(service, address)
+        {
+            return Some(Conflict::Infrastructure(
+                frontend,
+                "the address of the cluster's store or API server",
+            ));
+        }
+        if is_store_port
+            && !infrastructure.is_store_host(address)
+            && !self.owns_address(service, frontend, exposure)
+        {
+            return Some(Conflict::Infrastructure(
+                frontend,
+                "the DNS resolver by which this node finds its store",
+            ));
+        }
+        None
+    }
+
+    /// Returns true if a Service is the API server's own, or forwards the agents' port at an address to an API server.
+    fn leads_to_store(&self, service: &Service, address: IpAddr) -> bool {
+        if service.is_from_kubernetes()
+            && service.namespace() == "default"
+            && service.name.name.as_str() == "kubernetes"
+        {
+            return true;
+        }
+        let is_server = |it: SocketAddr| self.settings.infrastructure.is_store_server(it);
+        let is_agents_port = |it: &&ServicePort| {
+            Protocol::from(it.protocol) == Protocol::Tcp && is_server(SocketAddr::new(address, it.port))
+        };
+        let Some(port) = service.spec.ports.iter().find(is_agents_port) else { return false };
+        // One is enough, because the agent may not know a new API server yet, and needs the Service to learn of it.
+        targets(&self.catalog, service, port, tartan_model::Family::of(address))
+            .iter()
+            .any(|it| is_server(it.address))
+    }
+
+    /// Returns true if nodes may attract the traffic for one of a Service's addresses, by ARP, NDP or BGP.
+    pub fn may_announce(&self, service: &Service, address: IpAddr) -> bool {
+        let infrastructure = &self.settings.infrastructure;
+        infrastructure.forbids(address).is_none()
+            && !infrastructure.nodes.contains(&address)
+            && (!infrastructure.is_store_host(address) || self.leads_to_store(service, address))
+    }
+
+    /// Returns true if no host can have a frontend's address, so that its other ports are refused.
+    fn owns_address(&self, service: &Service, frontend: Frontend, exposure: Exposure) -> bool {
+        let Some(address) = frontend.host.address() else { return false };
+        let NodeSettings { infrastructure, service_ranges, .. } = &self.settings;
+        match exposure {
+            // A user may have chosen a cluster IP outside the ranges.
+            Exposure::ClusterIp
+                if !service.is_from_kubernetes() && service_ranges.iter().all(|it| !it.contains(address)) =>
+            {
+                !infrastructure.is_in_subnet(address) && !infrastructure.is_resolver(address)
+            }
+            Exposure::ClusterIp => true,
+            Exposure::LoadBalancer => {
+                self.settings.pool_of(address).is_some() && self.may_announce(service, address)
+            }
+            Exposure::NodePort | Exposure::ExternalIp => false,
+        }
     }
 
     fn balancer(
@@ -289,7 +392,7 @@ impl ServiceProxy {
             for_outside: (is_external && spec.is_externally_local()).then(local),
             serving: serving.map(|target| target.address).collect(),
             masquerades_pods: is_external && !spec.is_externally_local(),
-            owns_address: self.owns_address(frontend, exposure),
+            owns_address: self.owns_address(service, frontend, exposure),
             sources: Cidr::aggregate(sources),
             affinity,
         }
@@ -329,6 +432,21 @@ mod tests {
         }
         proxy.set_silent("n3", true);
         assert!(proxy.take_changed().is_empty());
+    }
+
+    #[test]
+    fn the_api_servers_port_is_served_only_by_a_service_that_leads_to_it() {
+        let mut settings = NodeSettings::default();
+        settings.infrastructure.store.extend(["192.0.2.1:80", "192.0.2.2:8080"].map(crate::fixtures::socket));
+        for (address, endpoint, conflicts) in
+            [("192.0.2.1", "10.1.0.1", 1), ("192.0.2.1", "192.0.2.2", 0), ("192.0.2.2", "10.1.0.1", 0)]
+        {
+            let mut proxy = ServiceProxy::default();
+            proxy.set_settings(settings.clone());
+            let spec = json!({"clusterIP": "10.96.0.2", "externalIPs": [address]});
+            add(&mut proxy, "api", "1", spec, &json!([{"addresses": [endpoint]}]));
+            assert_eq!(of(&proxy, "api").1.len(), conflicts, "{address} to {endpoint}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use tartan_model::{Family, NameError, ObjectName};
 use tartan_objects::apiserver::KubeMeta;
 use tartan_objects::service::{self, ServicePort, ServiceSpec};
 
-use crate::load_balancer::{ADDRESSES, POOLS};
+use crate::load_balancer::{ADDRESSES, POOLS, metallb};
 
 /// The labels with which kube-proxy ignores a Service, whatever their value. The first hands the Service to another
 /// implementation than the cluster's default.
@@ -87,8 +87,9 @@ impl TryFrom<Served> for Service {
             address: served.ip.and_then(|address| address.parse().ok()),
             is_proxy: served.ip_mode.as_deref() == Some("Proxy"),
         };
-        let is_read =
-            |(key, _): &(String, String)| key == ADDRESSES || POOLS.iter().any(|(_, pools)| pools == key);
+        let is_read = |(key, _): &(String, String)| {
+            key == ADDRESSES || metallb::is_annotation(key) || POOLS.iter().any(|(_, pools)| pools == key)
+        };
         Ok(Service {
             name: format!("{}/{}", metadata.namespace, metadata.name).parse()?,
             uid: metadata.uid,
@@ -118,6 +119,7 @@ impl From<&service::Service> for Service {
             annotations: requests
                 .into_iter()
                 .filter_map(|(key, value)| Some((key.into(), value.clone()?)))
+                .chain(metallb::stored_annotations(written))
                 .collect(),
             ingress: assigned
                 .into_iter()
@@ -138,6 +140,14 @@ impl Service {
     pub fn new(name: ObjectName, created: String, spec: ServiceSpec) -> Service {
         let (uid, version, annotations, ingress) = Default::default();
         Service { name, uid, version, created, annotations, is_ignored: false, spec, ingress }
+    }
+
+    pub(crate) fn is_from_kubernetes(&self) -> bool {
+        !self.uid.is_empty()
+    }
+
+    pub fn has_metallb_annotation(&self) -> bool {
+        self.annotations.keys().any(|key| metallb::is_annotation(key))
     }
 
     pub fn namespace(&self) -> &str {

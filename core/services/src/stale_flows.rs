@@ -147,6 +147,15 @@ impl FlowCleanup {
         }
     }
 
+    /// Schedules a pass for the frontends of a previous agent that no Service has any more. Call it after all Services are noted.
+    pub fn note_former(&mut self, frontends: Vec<Frontend>) {
+        let current: BTreeSet<Frontend> =
+            self.known.values().flatten().map(|(frontend, _)| *frontend).collect();
+        for frontend in frontends.into_iter().filter(|it| !current.contains(it)) {
+            self.next.add(frontend, None);
+        }
+    }
+
     /// Begins a pass if one is due.
     pub fn begin(&mut self, now: Instant) -> Option<Pass> {
         if now < self.deadline()? {

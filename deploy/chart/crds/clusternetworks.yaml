@@ -320,6 +320,9 @@ spec:
               lookupRenewal:
                 description: Whether a pod's connections to an address restart lookupGraceSeconds. A new network gets true.
                 type: boolean
+              announceOnAllInterfaces:
+                description: Whether LoadBalancer addresses are also announced on other interfaces than the uplink. A new network gets true.
+                type: boolean
               nodeSourceAddress:
                 description: The address from which nodes connect to pods on the path direct. A network without a value uses block.
                 type: string

@@ -1,4 +1,4 @@
-{{- $_ := merge .Values (dict "apiServerPort" 6443) }}
+{{- $_ := merge .Values (dict "apiServerPort" 6443 "kubeletConfigDir" "/etc/kubernetes" "installerTtlSeconds" 0) }}
 {{- $isRelease := not (empty (lookup "v1" "Namespace" "" "kube-system")) }}
 # The installer applies the manifest's settings to the ClusterNetwork, under an account that agents do not have.
 apiVersion: v1
@@ -84,8 +84,10 @@ metadata:
   annotations:
     argocd.argoproj.io/hook: Sync
 spec:
+{{- if ne (toJson .Values.installerTtlSeconds) "-1" }}
   # The Job must be gone before the same manifest is applied again, as in a rollback. That also ends its token.
-  ttlSecondsAfterFinished: 0
+  ttlSecondsAfterFinished: {{ toJson .Values.installerTtlSeconds }}
+{{- end }}
   activeDeadlineSeconds: 3600
 {{- end }}
   template:
@@ -125,6 +127,27 @@ spec:
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if .Values.network.services }}
+      initContainers:
+      # The API server's cluster IP may not work until this revision is applied.
+      - name: find-api-server
+        image: {{ toJson .Values.image }}
+        command: [tartan, find-api-server, /host/kubelet]
+        env:
+        - {name: TARTAN_AGENT_STATE_DIR, value: /host/state}
+        resources:
+          requests: {cpu: 10m, memory: 20Mi}
+        securityContext:
+          seLinuxOptions: {type: spc_t}
+          capabilities: {drop: [ALL]}
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          seccompProfile: {type: RuntimeDefault}
+        volumeMounts:
+        - {name: kubelet, mountPath: /host/kubelet, readOnly: true}
+        - {name: state, mountPath: /host/state, readOnly: true}
+        - {name: api-servers, mountPath: /var/lib/tartan}
+{{- end }}
       containers:
       - name: update-network
         image: {{ toJson .Values.image }}
@@ -152,7 +175,18 @@ spec:
         volumeMounts:
         - {name: config, mountPath: /etc/tartan/network.yaml, subPath: network.yaml}
         - {name: secret-encryption, mountPath: /etc/tartan/secrets/encryption, readOnly: true}
+{{- if .Values.network.services }}
+        - {name: api-servers, mountPath: /var/lib/tartan, readOnly: true}
+{{- end }}
       volumes:
+{{- if .Values.network.services }}
+      - name: kubelet
+        hostPath: {path: {{ toJson .Values.kubeletConfigDir }}, type: DirectoryOrCreate}
+      - name: state
+        hostPath: {path: /var/lib/tartan, type: DirectoryOrCreate}
+      - name: api-servers
+        emptyDir: {}
+{{- end }}
       - name: config
         configMap: {name: tartan}
       # The container only checks that the file exists, and cannot read it.

@@ -376,6 +376,9 @@ spec:
 {{- if .Values.externalIpRanges }}
         - {name: TARTAN_EXTERNAL_IP_RANGES, value: {{ toJson .Values.externalIpRanges }} }
 {{- end }}
+{{- if .Values.arpRateLimit }}
+        - {name: TARTAN_ARP_RATE_LIMIT, value: "{{ .Values.arpRateLimit }}"}
+{{- end }}
 {{- if .Values.flowMetrics }}
         - {name: TARTAN_FLOW_METRICS, value: "true"}
 {{- end }}

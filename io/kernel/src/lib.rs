@@ -23,6 +23,7 @@ mod leftovers;
 mod lookups;
 mod marks;
 mod message;
+mod neighbor_frames;
 pub mod netns;
 pub mod nft;
 mod packet;
@@ -54,7 +55,7 @@ use std::io;
 
 use thiserror::Error;
 
-pub use address_proxy::{AddressProxy, Heard};
+pub use address_proxy::AddressProxy;
 pub use conntrack::{
     ClientLookup, ConnectionEvents, ConnectionTable, Cutoff, Flow, FlowLogError, Sweep, connected_pairs,
     forget_flows, forget_redirected,
@@ -68,6 +69,7 @@ pub use kernel::Kernel;
 pub use leftovers::{Leftover, Leftovers};
 pub use lookups::{Messenger, PacketLog, PacketQueue};
 pub use marks::{Marks, PROTOCOL, supports_address_protocol};
+pub use neighbor_frames::{Heard, NeighborSockets};
 pub use netns::NetnsError;
 pub use nft::{Batch, ForeignLimit, Nftables, dropping_input_chains};
 pub use packet::PacketSocket;

@@ -7,6 +7,7 @@
 pub(crate) mod docker;
 mod elements;
 mod encode;
+mod eviction;
 mod foreign;
 mod foreign_nat;
 mod limits;
@@ -21,6 +22,8 @@ pub(crate) mod uapi;
 mod writer;
 mod xtables;
 
+pub(crate) use elements::{addresses, read as read_set};
+pub(crate) use eviction::EvictionTables;
 pub use foreign::dropping_input_chains;
 pub(crate) use foreign::{flowtables, read as foreign_chains};
 pub(crate) use foreign_nat::read as foreign_nat;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 
 use tartan_bpf::Subject;
-use tartan_dataplane::services::{CLIENTS, TABLE, remembered};
+use tartan_dataplane::services::{CLIENTS, Frontend, OWNED, TABLE, known_frontends, remembered};
 use tartan_dataplane::{Sysctl, SysctlKey};
 
 use crate::fast_path::Affected;
@@ -21,6 +21,19 @@ impl Kernel {
                 .tables(TABLE.family)
                 .is_ok_and(|names| names.iter().any(|name| name == TABLE.name))
         })
+    }
+
+    /// Returns the addresses that belong only to Services, according to the table that a previous agent has left.
+    pub fn owned_service_addresses(&mut self) -> BTreeSet<IpAddr> {
+        let Some(filter) = &mut self.filter else { return BTreeSet::new() };
+        let read = |set| crate::nft::addresses(filter.ruleset.nft(), TABLE, set).unwrap_or_default();
+        OWNED.0.iter().flat_map(read).collect()
+    }
+
+    /// Returns the frontends in the table that a previous agent has left.
+    pub fn service_frontends(&mut self) -> Vec<Frontend> {
+        let Some(filter) = &mut self.filter else { return Vec::new() };
+        known_frontends(|set| crate::nft::read_set(filter.ruleset.nft(), TABLE, set).unwrap_or_default())
     }
 
     /// Makes clients forget their endpoint, unless it is listed with their affinity ID.

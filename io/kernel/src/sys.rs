@@ -53,6 +53,24 @@ pub(crate) fn attach_filter(socket: BorrowedFd<'_>, filter: &[libc::sock_filter]
     if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Makes an interface receive an Ethernet multicast group for as long as a packet socket is open (packet(7)).
+pub(crate) fn join_group(socket: BorrowedFd<'_>, interface: u32, group: [u8; 6]) -> io::Result<()> {
+    let mut request = libc::packet_mreq {
+        mr_ifindex: interface.cast_signed(),
+        mr_type: libc::PACKET_MR_MULTICAST as u16,
+        mr_alen: 6,
+        mr_address: [0; 8],
+    };
+    request.mr_address[..6].copy_from_slice(&group);
+    let size = size_of::<libc::packet_mreq>() as libc::socklen_t;
+    // SAFETY: the kernel only reads `request`, `size` is its size, and the descriptor is open.
+    let set = unsafe {
+        let request = (&raw const request).cast();
+        libc::setsockopt(socket.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, request, size)
+    };
+    if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Sets an integer socket option.
 pub(crate) fn set_int(socket: BorrowedFd<'_>, level: i32, option: i32, value: i32) -> io::Result<()> {
     let size = size_of::<i32>() as libc::socklen_t;

@@ -127,7 +127,9 @@ impl Settings {
         }
         // Links that Tartan created have no original values to restore. The loopback interface does.
         let predates_tartan = wanted.key.managed_link().is_none() || is_on_loopback(&wanted.key);
-        if let Some(file) = self.file.as_ref().filter(|_| predates_tartan) {
+        // Restoring a smaller conntrack table could make the host drop connections.
+        let is_restored = predates_tartan && wanted.key != SysctlKey::ConntrackMax;
+        if let Some(file) = self.file.as_ref().filter(|_| is_restored) {
             save(file, wanted.key.path(), old.trim(), &side_effects(&self.folder, &wanted.key, old.trim())?)?;
         }
         if let Some(file) = self.forwarding.as_ref().filter(|_| FORWARDING_SWITCHES.contains(&wanted.key)) {

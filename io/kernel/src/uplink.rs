@@ -8,7 +8,9 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressFlags, AddressMessage, AddressScope};
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteType};
 use tartan_dataplane::{LinkKind, Sysctl, SysctlKey};
-use tartan_model::{Cidr, Family, IfName, InterfaceAddress, NoUplink, RouterLink, Uplink, UplinkChoice};
+use tartan_model::{
+    Cidr, Family, HostLinks, IfName, InterfaceAddress, NoUplink, RouterLink, Uplink, UplinkChoice,
+};
 
 use crate::kernel::Kernel;
 use crate::marks::LOOPBACK;
@@ -97,6 +99,22 @@ impl Kernel {
             by_default_route: is_by_default_route,
             ..uplink
         }))
+    }
+
+    /// Returns the host's Ethernet links, and the gateways of its default routes.
+    ///
+    /// # Errors
+    /// Fails if the kernel's state cannot be read.
+    pub fn host_links(&mut self) -> Result<HostLinks, KernelError> {
+        let snapshot = NetworkSnapshot::read(&mut self.requests, &self.links)?;
+        let mut links = BTreeMap::new();
+        for link in
+            snapshot.links.iter().filter(|it| it.index != LOOPBACK && it.mac.is_some() && it.master.is_none())
+        {
+            let addresses = snapshot.addresses.iter().filter(|it| it.link == link.index).map(|it| it.address);
+            links.insert(link.name.clone(), addresses.filter(|it| it.network().size() > 1).collect());
+        }
+        Ok(HostLinks { links, gateways: snapshot.gateways })
     }
 
     /// Returns the links that have one of these routers in a directly connected subnet.
@@ -235,6 +253,7 @@ struct NetworkSnapshot {
     down: Vec<IfName>,
     addresses: Vec<Candidate>,
     defaults: Vec<DefaultRoute>,
+    gateways: BTreeSet<IpAddr>,
     /// The family and metric of each default route for which the kernel reported no link.
     unresolved: Vec<(Family, u32)>,
     /// The current uplink's addresses.
@@ -270,6 +289,7 @@ impl NetworkSnapshot {
             down,
             addresses: Vec::new(),
             defaults: Vec::new(),
+            gateways: BTreeSet::new(),
             unresolved: Vec::new(),
             current: Vec::new(),
         };
@@ -297,6 +317,7 @@ impl NetworkSnapshot {
     /// Adds a default route, once for each of its next hops.
     fn add_default(&mut self, family: Family, metric: u32, route: &RouteMessage) {
         let (advertised, source) = (is_router_advertised(route), source(route));
+        self.gateways.extend(gateways(&route.attributes));
         let links: Vec<u32> = route
             .attributes
             .iter()
@@ -484,6 +505,20 @@ impl Selection {
     fn link(link: u32) -> Selection {
         Selection { link, range: None }
     }
+}
+
+fn gateways(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
+    let mut all = Vec::new();
+    for attribute in attributes {
+        match attribute {
+            RouteAttribute::Gateway(gateway) => all.extend(from_route(gateway)),
+            RouteAttribute::MultiPath(hops) => {
+                all.extend(hops.iter().flat_map(|hop| gateways(&hop.attributes)))
+            }
+            _ => {}
+        }
+    }
+    all
 }
 
 /// Returns a route's preferred source address.

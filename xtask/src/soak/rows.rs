@@ -198,6 +198,16 @@ const ROWS: &[Row] = &[
         .of("services", "announcing::")
         .with("TARTAN_CUT_SEEDS", "20")
         .timed(),
+    row("election", "10,000 seeded sequences of faults on a simulated link: clients reach a working node again")
+        .of("election", "")
+        .with("TARTAN_ELECTION_SEEDS", "10000"),
+    row("holders", "addresses leave a stale, cut-off or removed holder in 20 s; agents of 0.3.0 share the link")
+        .of("services", "holders::")
+        .needs(releases::run)
+        .timed(),
+    row("switches", "failover behind blocked ports and ARP suppression; ARP rates with 100 addresses")
+        .of("services", "switches::")
+        .timed(),
     row("load-balancers", "a client behind a router reaches LoadBalancer Services, also after the assigning agent dies")
         .of("installs", "load_balancers::")
         .needs(image),

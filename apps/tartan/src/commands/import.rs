@@ -1,15 +1,17 @@
-//! `tartan import`: converts another network plugin's configuration to a ClusterNetwork.
+//! `tartan import`: converts another network plugin's configuration to Tartan's objects.
 
 mod calico;
 mod felix;
 mod installation;
+mod metallb;
 mod pools;
 mod report;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use serde::Serialize;
+use serde_json::{Value, json};
 use tartan_model::NetworkName;
 use tartan_objects::flannel;
 use tartan_objects::network::ClusterNetwork;
@@ -18,7 +20,7 @@ use crate::args::ImportVerb;
 use crate::input::files::{self, BadInput};
 use crate::output::{Output, json, print, say};
 
-/// Prints the converted ClusterNetwork to standard output, and the differences from the original configuration to standard
+/// Prints the converted objects to standard output, and the differences from the original configuration to standard
 /// error.
 ///
 /// # Errors
@@ -27,6 +29,7 @@ pub(crate) fn run(output: Output, verb: &ImportVerb) -> Result<()> {
     match verb {
         ImportVerb::Flannel { file, name } => show(output, &of_flannel(file, name)?),
         ImportVerb::Calico { path } => show(output, &of_calico(path)?),
+        ImportVerb::Metallb { paths } => show_all(output, &of_metallb(paths)?),
     }
 }
 
@@ -35,6 +38,24 @@ fn show(output: Output, network: &impl Serialize) -> Result<()> {
         Output::Json => print(&json(network)?),
         Output::Table | Output::Wide | Output::Yaml => print(&serde_saphyr::to_string(network)?),
     }
+}
+
+fn show_all(output: Output, objects: &[Value]) -> Result<()> {
+    if output == Output::Json {
+        return show(output, &json!({"apiVersion": "v1", "kind": "List", "items": objects}));
+    }
+    let documents: Result<Vec<String>, _> = objects.iter().map(serde_saphyr::to_string).collect();
+    print(&documents?.join("---\n"))
+}
+
+fn of_metallb(paths: &[PathBuf]) -> Result<Vec<Value>, BadInput> {
+    let mut written = Vec::new();
+    for path in paths {
+        written.extend(files::survey(path)?.into_iter().map(|it| it.written));
+    }
+    let (objects, report) = metallb::convert(written).map_err(BadInput::File)?;
+    report.to_string().lines().for_each(|line| say(format_args!("{line}")));
+    Ok(objects)
 }
 
 fn of_flannel(file: &Path, network: &NetworkName) -> Result<flannel::Written, BadInput> {

@@ -159,8 +159,12 @@ impl Manifest {
         }
         if how.surveys {
             head.check_spelling(file, first)?;
-            let written: Value =
-                object::from_yaml(&part.text).map_err(|error| located(file, part, &error))?;
+            let written: Value = object::from_yaml(&part.text).map_err(|error| {
+                match (first..).zip(part.text.lines()).find(|(_, line)| line.contains("{{")) {
+                    Some((line, _)) => format!("{file}:{line}: {TEMPLATE}"),
+                    None => located(file, part, &error),
+                }
+            })?;
             let is_ours = head.kind.is_some() && !head.is_foreign();
             let read =
                 is_ours.then(|| objects_of(file, part, &head, how).map(|mut all| all.pop()).transpose());
@@ -205,6 +209,11 @@ impl Manifest {
             {
                 let advice = "convert it to a ClusterNetwork with `tartan import calico`";
                 self.warnings.push(format!("{file}:{first}: Installation has no effect: {advice}"));
+            }
+            if version.is_some_and(|version| version.starts_with("metallb.io/")) && !how.as_pods {
+                let advice = "convert it with `tartan import metallb`";
+                self.warnings
+                    .push(format!("{file}:{first}: MetalLB's {} has no effect: {advice}", short(kind)));
             }
             *self.skipped.entry(head.full_kind()).or_default() += 1;
             return Ok(());

@@ -40,7 +40,7 @@ pub enum ClusterEvent {
     /// A network that has not been checked against the cluster yet, or `None` if it was deleted.
     ProposedNetwork(NetworkName, Option<Proposal>),
     /// An IPPool that has not been checked against the cluster yet, or `None` if it was deleted.
-    ProposedPool(Name, Option<IpPool>),
+    ProposedPool(Name, Option<Box<IpPool>>),
     Findings(KubeFindings),
     /// The kubelet's error message that its container runtime has no network, or `None` if there is no such error.
     RuntimeError(Option<String>),
@@ -371,6 +371,9 @@ pub trait ClusterBackend: Send + Sync {
 
     /// Publishes the node's health in the cluster.
     fn publish_health(&self, _health: NodeHealth) {}
+
+    /// Sets the addresses that a backend which assigns LoadBalancer addresses must skip.
+    fn set_infrastructure(&self, _addresses: tartan_services::Infrastructure) {}
 
     /// Publishes the verdict on a [`ClusterEvent::ProposedNetwork`].
     fn publish_verdict(&self, _verdict: Verdict) {}

@@ -12,6 +12,7 @@ pub(super) fn is_risky(old: &Network, new: &Network) -> bool {
     (old.attachment, old.vxlan, old.encryption, &old.paths, &old.pools, old.fabric, old.is_segment())
         != (new.attachment, new.vxlan, new.encryption, &new.paths, &new.pools, new.fabric, new.is_segment())
         || old.authentication != new.authentication
+        || old.services && !new.services
 }
 
 /// Returns why the change from `old` to `new` needs confirmation, or `None` if it is safe. Call after the initial sync.

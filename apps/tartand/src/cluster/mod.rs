@@ -141,7 +141,7 @@ impl ClusterSync {
                 }
             }
             ClusterEvent::ProposedPool(name, pool) => {
-                self.admission.propose_pool(name, pool, state);
+                self.admission.propose_pool(name, pool.map(|it| *it), state);
                 if state.world().local.in_sync() {
                     self.review(state);
                 }
@@ -346,6 +346,10 @@ impl ClusterSync {
             Ok(()) => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    pub(crate) fn set_infrastructure(&self, addresses: tartan_services::Infrastructure) {
+        self.backend.set_infrastructure(addresses);
     }
 
     pub(crate) fn notes(&self) -> &[ClusterNote] {

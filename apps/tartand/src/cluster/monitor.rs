@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde_json::Value;
 use tartan_api::mesh::MeshMemberState;
 use tartan_decide::{World, query};
-use tartan_model::{Code, PodName, Severity};
+use tartan_model::{Code, Severity};
 use tartan_objects::network::Settings;
 
 use crate::cluster::{Admission, ClusterSync, MeshCounters, MeshDrops, Refusal};
-use crate::monitor::{Conditions, Context, Monitored, Report, Samples, pod_names};
+use crate::monitor::{Conditions, Context, Monitored, Report, Samples};
 
 /// Maximum time until the kubelet reports that its runtime has found a new network configuration.
 const RUNTIME_DELAY: Duration = Duration::from_secs(20);
@@ -176,7 +176,7 @@ fn omitted_settings(admission: &Admission) -> Option<Report> {
     Some(Report::new(Code::ManifestOmitsSettings, message).counting(kept.0.len()))
 }
 
-/// Adds warnings where the network does not match the podCIDRs or Pods that Kubernetes has for this node.
+/// Adds warnings where the network does not match the podCIDRs that Kubernetes has for this node.
 fn kubernetes_warnings(world: &World, out: &mut Conditions) {
     for range in query::pod_cidrs_without_pool(world) {
         let message = format!(
@@ -186,13 +186,6 @@ fn kubernetes_warnings(world: &World, out: &mut Conditions) {
         );
         out.add(Code::FamilyWithoutPool, message);
     }
-    let pods: Vec<&PodName> = query::pods_without_interface(world).collect();
-    let message = format!(
-        "pods run without Tartan's network, because it was removed while they ran or was installed after they \
-         started: {}; replace them: kubectl delete pod --namespace NAMESPACE POD",
-        pod_names(pods.iter().copied())
-    );
-    out.push(Report::new(Code::PodWithoutInterface, message).counting(pods.len()));
     for (given, pool) in query::unused_pod_cidrs(world) {
         let message = format!(
             "pods get addresses from {pool}, but the cluster assigns this node {given} (podCIDRs): kube-proxy may \

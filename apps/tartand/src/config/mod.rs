@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::Write;
 use std::net::IpAddr;
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -129,6 +130,10 @@ struct Flags {
     /// The ranges that the `externalIPs` of Services must be in (docs/guides/services.md#external-ips) [default: any address]
     #[arg(long, env = "TARTAN_EXTERNAL_IP_RANGES", value_name = "CIDR[,…]", value_delimiter = ',')]
     external_ip_ranges: Option<Vec<Cidr>>,
+    /// Maximum number of ARP frames, and of NDP frames, that the agent sends for LoadBalancer addresses in a second
+    /// (docs/guides/load-balancers.md#switches) [default: `200`]
+    #[arg(long, env = "TARTAN_ARP_RATE_LIMIT", value_name = "NUMBER")]
+    arp_rate_limit: Option<NonZeroU16>,
     /// Whether the agent probes the paths to other nodes, by ICMP echo (docs/operations/health.md#probes) [default: `true`]
     #[arg(long, env = "TARTAN_PROBES", value_name = "BOOL", action = clap::ArgAction::Set)]
     probes: Option<bool>,
@@ -193,6 +198,7 @@ struct File {
     flow_file: Option<PathBuf>,
     node_port_addresses: Option<Vec<Cidr>>,
     external_ip_ranges: Option<Vec<Cidr>>,
+    arp_rate_limit: Option<NonZeroU16>,
     probes: Option<bool>,
     password_file: Option<PathBuf>,
     cipher: Option<Cipher>,
@@ -398,6 +404,7 @@ impl Config {
             services: ServiceSettings {
                 node_port_ranges: flags.node_port_addresses.or(file.node_port_addresses),
                 external_ip_ranges: flags.external_ip_ranges.or(file.external_ip_ranges),
+                arp_rate_limit: flags.arp_rate_limit.or(file.arp_rate_limit),
             },
             probes: flags.probes.or(file.probes).unwrap_or(true),
             password_file: flags

@@ -204,6 +204,11 @@ impl Prober {
         }
     }
 
+    /// Probes a peer in every round for a while, even if it gets no traffic.
+    pub(crate) fn prioritize(&mut self, peer: NodeId, now: Instant) {
+        self.engine.prioritize(peer, self.moment(now));
+    }
+
     /// Makes the next probes full-sized, because a user is looking at their results.
     pub(crate) fn verify_soon(&mut self, now: Instant) {
         self.engine.verify_soon(self.moment(now));

@@ -52,7 +52,9 @@ impl HealthPublisher {
         let is_worse = summary.conditions.iter().any(|new| !known.iter().any(|old| is_same(old, new)));
         let is_changed = is_worse
             || known.len() != summary.conditions.len()
-            || self.published.as_ref().is_none_or(|published| published.has_password != summary.has_password);
+            || self.published.as_ref().is_none_or(|it| {
+                it.has_password != summary.has_password || it.is_only_proxy != summary.is_only_proxy
+            });
         let is_calm = !is_changed && summary.conditions.is_empty();
         let pause = if is_calm { INTERVAL } else { SHORT_INTERVAL };
         self.due = now + pause + PER_PEER * u32::try_from(peers).unwrap_or(u32::MAX);

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tartan_api::cni::Add;
 use tartan_api::rpc::FailureCode;
 use tartan_dataplane::Row;
-use tartan_decide::{Choice, Decision, Scope, Update};
+use tartan_decide::{Choice, Decision, Scope, Update, query};
 use tartan_fault::{Point, reach};
 use tartan_kernel::netns::NetnsId;
 use tartan_model::{AttachmentKey, IfName, PodName};
@@ -66,6 +66,9 @@ pub struct Pods {
     leftovers_swept: bool,
     /// True once the agent has checked for running pods that are missing from the journal.
     has_checked_lost_pods: bool,
+    has_confirmed_restored: bool,
+    /// The pods that this or a previous agent has disconnected, because their records were lost.
+    lost: BTreeSet<PodName>,
     retry_at: Option<Instant>,
     runtimes: Runtimes,
 }
@@ -90,6 +93,8 @@ impl Pods {
             recently_detached_netns: BTreeSet::new(),
             leftovers_swept: false,
             has_checked_lost_pods: false,
+            has_confirmed_restored: false,
+            lost: state.journal().lost_pods()?,
             retry_at: None,
             runtimes: Runtimes::default(),
         })
@@ -154,7 +159,7 @@ impl Pods {
         names: &NameStatus,
         now: Instant,
     ) -> bool {
-        self.report_lost(state, kernel);
+        self.confirm_restored(state, kernel);
         if kernel.take_swept() {
             self.recently_detached_netns.clear();
             self.leftovers_swept |= state.world().local.in_sync();
@@ -177,11 +182,24 @@ impl Pods {
         moved
     }
 
+    /// Removes, once, the interfaces that were restored from the backup, but whose Pods the API server lacks.
+    fn confirm_restored(&mut self, state: &mut NodeState, kernel: &mut KernelSync<impl NodeKernel>) {
+        if self.has_confirmed_restored || !state.world().local.in_sync() {
+            return;
+        }
+        self.has_confirmed_restored = true;
+        if state.journal().take_restored().unwrap_or(false) {
+            let keys = state.world().workloads.endpoints().map(|attached| attached.endpoint.key.clone());
+            let unconfirmed = keys.filter(|key| query::is_abandoned(state.world(), key, |_| false)).collect();
+            self.detach(unconfirmed, None, state, kernel);
+        }
+    }
+
     /// Reports, once, the running pods that are missing from the journal. Their interfaces will be removed, because
-    /// only the journal maps interfaces to containers. Links that are down belong to deleted pods, and are not
-    /// reported.
-    fn report_lost(&mut self, state: &mut NodeState, kernel: &KernelSync<impl NodeKernel>) {
-        if self.has_checked_lost_pods || !state.world().local.in_sync() || kernel.view().is_stale() {
+    /// only the journal maps interfaces to containers. Links that are down belong to deleted pods, so this must precede the
+    /// reconciliation, which sets all unknown links down.
+    pub(crate) fn report_lost(&mut self, state: &mut NodeState, kernel: &KernelSync<impl NodeKernel>) {
+        if self.has_checked_lost_pods || kernel.view().is_stale() {
             return;
         }
         self.has_checked_lost_pods = true;
@@ -200,6 +218,9 @@ impl Pods {
                 "this node has lost its records of running pods, and removes their interfaces; recreate these pods: \
                  {pods}"
             ));
+            self.lost.extend(lost);
+            // After a failure, the next agent still reports the pods, but without the cause.
+            state.journal().set_lost_pods(&self.lost).ok();
         }
     }
 

@@ -1,4 +1,6 @@
-//! The warnings about Docker and podman.
+//! The conditions of pods without an interface, and the warnings about Docker and podman.
+
+use std::collections::BTreeSet;
 
 use tartan_decide::{World, query};
 use tartan_model::{Code, PodName, Runtime, Severity};
@@ -11,6 +13,9 @@ const MAX_NAMED: usize = 20;
 
 impl Monitored for Pods {
     fn conditions(&self, cx: &Context<'_>, out: &mut Conditions) {
+        if !self.lost.is_empty() || out.includes(Severity::Warning) {
+            out.extend(without_interface(cx.world, &self.lost));
+        }
         if !out.includes(Severity::Warning) {
             return;
         }
@@ -39,6 +44,22 @@ impl Monitored for Pods {
             out.add(Code::DockerDnsNotSet, message);
         }
     }
+}
+
+/// Reports the Kubernetes pods that run without an interface. The `lost` pods had one until their records were lost.
+fn without_interface(world: &World, lost: &BTreeSet<PodName>) -> [Report; 2] {
+    let report = |pods: Vec<&PodName>, cause: &str| {
+        let message = format!(
+            "pods run without Tartan's network, because {cause}: {}; replace them: kubectl delete pod --namespace NAMESPACE POD",
+            pod_names(pods.iter().copied())
+        );
+        Report::new(Code::PodWithoutInterface, message).counting(pods.len())
+    };
+    let (lost, others) = query::pods_without_interface(world).partition(|pod| lost.contains(pod));
+    [
+        report(lost, "the node has lost its state directory, with their records").at(Severity::Unhealthy),
+        report(others, "it was removed while they ran or was installed after they started"),
+    ]
 }
 
 /// Returns the containers whose traffic policy blocks until their runtime reports their labels.

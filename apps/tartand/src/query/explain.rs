@@ -48,9 +48,10 @@ impl View<'_> {
 
     /// Returns the destinations of a connection, if it is for a Service that Tartan implements.
     pub(crate) fn service_targets(&self, asked: &Explain) -> Option<ServiceTargets> {
-        query::service_targets(self.state.world(), asked, &self.routing.sessions(), |address| {
-            self.services.holders(address)
-        })
+        let world = self.state.world();
+        let holders = |address| self.services.holders(world, address);
+        let problem = |address| self.services.announcement_problem(world, address);
+        query::service_targets(world, asked, &self.routing.sessions(), holders, problem)
     }
 
     /// Returns the network namespace of the pod with this address, or `None` if the address is this node's own.

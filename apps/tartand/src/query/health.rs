@@ -42,7 +42,8 @@ impl<'a> ClusterHealth<'a> {
             reports.filter(|it| it.code.is_published()).map(published).collect();
         conditions.sort_by_key(|it| (!it.is_unhealthy, it.cuts.as_ref().is_none_or(|cuts| cuts.is_probed)));
         let has_password = view.installation.has_password();
-        HealthSummary { conditions, has_password, omits_degradations: false }.truncated()
+        let is_only_proxy = query::is_only_proxy(view.state.world());
+        HealthSummary { conditions, has_password, is_only_proxy, omits_degradations: false }.truncated()
     }
 
     /// Returns the first peers whose degradations `tartan status` needs. A peer that has no path to this node does not

@@ -186,7 +186,9 @@ impl View<'_> {
                 "Tartan does not handle Services in this cluster; set spec.services: true in the ClusterNetwork",
             ));
         }
-        Ok(query::report_services(world, &self.routing.sessions(), |address| self.services.holders(address)))
+        Ok(query::report_services(world, &self.routing.sessions(), |address| {
+            self.services.holders(world, address)
+        }))
     }
 
     /// Returns the rows of `tartan routes`.

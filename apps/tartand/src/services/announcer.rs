@@ -1,56 +1,61 @@
-//! Runs the elections for LoadBalancer addresses in a thread, so that a busy event loop does not delay a failover.
+//! Passes the LoadBalancer addresses to the [election thread](super::elections), and reports its results.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::os::fd::AsFd;
+use std::sync::Arc;
 
+use anyhow::Context;
+use nix::sys::eventfd::{EfdFlags, EventFd};
+use tartan_decide::World;
 use tartan_decide::query::LinkAddress;
-use tartan_kernel::{AddressProxy, Heard, KernelError};
-use tartan_model::{Code, Family, IfName, Mac, Names, ObjectName};
-use tartan_services::election::{Election, Message};
-use tracing::{info, warn};
+use tartan_kernel::AddressProxy;
+use tartan_model::{Code, Family, IfName, Names, NodeId, ObjectName};
+use tartan_services::election::{Cluster, Holder, RateLimit, Risk};
+use tracing::warn;
 
+use super::elections::{ElectionThread, Inputs, Results};
 use crate::monitor::Conditions;
-use crate::reply::error_chain;
+use crate::poll::PollSet;
 
-const TICK: Duration = Duration::from_millis(50);
-/// The interval at which the kernel's entries are read again, and at which a failure is retried.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-
-/// What the event loop and the thread exchange.
-#[derive(Default)]
-struct Shared {
-    /// New inputs, which the thread takes.
-    addresses: Option<Vec<LinkAddress>>,
-    node_names: Option<BTreeMap<IpAddr, String>>,
-    outcomes: BTreeMap<IpAddr, Outcome>,
-    failure: Option<String>,
-}
-
-#[derive(Clone)]
-struct Outcome {
-    holders: Vec<String>,
-    is_holder: bool,
-    is_unsettled: bool,
-    has_candidates: bool,
-}
-
-#[derive(Default)]
 pub(super) struct Announcer {
     addresses: BTreeMap<ObjectName, Vec<LinkAddress>>,
     has_changed: bool,
-    /// The thread ends when this is dropped, and leaves the kernel's entries in place.
-    shared: Option<Arc<Mutex<Shared>>>,
-    has_cleared: bool,
-}
-
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The cluster in the thread's last inputs.
+    cluster: Option<Cluster>,
+    /// The thread, which runs only while there are addresses.
+    thread: Option<ElectionThread>,
+    /// The thread signals this when its results change.
+    signal: Arc<EventFd>,
+    results: Results,
+    has_new_results: bool,
+    /// True if the kernel is known to answer for no address.
+    is_cleared: bool,
 }
 
 impl Announcer {
+    pub(super) fn new() -> anyhow::Result<Announcer> {
+        let signal = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
+            .context("cannot create an eventfd")?;
+        Ok(Announcer {
+            addresses: BTreeMap::new(),
+            has_changed: false,
+            cluster: None,
+            thread: None,
+            signal: Arc::new(signal),
+            results: Results::default(),
+            has_new_results: false,
+            is_cleared: false,
+        })
+    }
+
+    pub(super) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
+        if self.thread.is_some() {
+            polls.tick_on(self.signal.as_fd());
+        }
+    }
+
     pub(super) fn set_service(&mut self, name: &ObjectName, addresses: Vec<LinkAddress>) {
         let old = self.addresses.remove(name).unwrap_or_default();
         if old != addresses {
@@ -65,266 +70,164 @@ impl Announcer {
         self.addresses.values().flatten().map(|it| (it.link.clone(), Family::of(it.address))).collect()
     }
 
-    pub(super) fn settle(
-        &mut self,
-        is_active: bool,
-        have_nodes_changed: bool,
-        node_names: impl FnOnce() -> BTreeMap<IpAddr, String>,
-    ) {
-        if !is_active && !self.addresses.is_empty() {
-            self.addresses.clear();
-            self.has_changed = true;
+    /// Stops answering for all addresses, including the addresses of a previous agent.
+    pub(super) fn stop(&mut self) {
+        if mem::replace(&mut self.is_cleared, true) {
+            return;
         }
-        let is_new = self.shared.is_none();
-        if self.addresses.is_empty() && is_new {
-            // A previous agent may have answered for an address that no longer exists.
-            if !self.has_cleared
-                && let Err(error) = AddressProxy::clear()
-            {
-                warn!("cannot delete the proxy entries of former LoadBalancer addresses: {error}");
+        self.addresses.clear();
+        self.thread = None;
+        self.cluster = None;
+        self.results = Results::default();
+        self.has_new_results = true;
+        if let Err(error) = AddressProxy::clear() {
+            warn!("cannot delete the proxy entries of former LoadBalancer addresses: {error}");
+        }
+    }
+
+    /// Exchanges data with the thread. `is_current` is true if the kernel has all changes from the store.
+    pub(super) fn settle(&mut self, world: &World, have_nodes_changed: bool, is_current: bool) {
+        if self.addresses.is_empty() {
+            return self.stop();
+        }
+        self.is_cleared = false;
+        if self.thread.is_none() {
+            match ElectionThread::start(
+                RateLimit::new(world.services.settings().arp_rate_limit),
+                self.signal.clone(),
+            ) {
+                Ok(thread) => self.thread = Some(thread),
+                Err(error) => {
+                    self.results.failures =
+                        vec![format!("cannot answer for LoadBalancer addresses: {error:#}")]
+                }
             }
-            self.has_cleared = true;
-            return;
         }
-        let shared = self.shared.get_or_insert_default();
-        let mut inputs = lock(shared);
-        if self.has_changed || is_new {
-            self.has_changed = false;
-            inputs.addresses = Some(self.addresses.values().flatten().cloned().collect());
-        }
-        if have_nodes_changed || is_new {
-            inputs.node_names = Some(node_names());
-        }
-        if !is_new {
-            return;
-        }
-        let shared = Arc::downgrade(shared);
-        let run = move || Elections::default().run(&shared);
-        if let Err(error) = thread::Builder::new().name("announcer".into()).spawn(run) {
-            inputs.failure = Some(error.to_string());
-        }
-    }
-
-    pub(super) fn holders(&self, address: IpAddr) -> Option<Vec<String>> {
-        lock(self.shared.as_ref()?).outcomes.get(&address).map(|outcome| outcome.holders.clone())
-    }
-
-    /// Returns the number of addresses for which this node answers.
-    pub(super) fn held(&self) -> usize {
-        let Some(shared) = &self.shared else { return 0 };
-        lock(shared).outcomes.values().filter(|it| it.is_holder).count()
-    }
-
-    pub(super) fn conditions(&self, out: &mut Conditions) {
-        let Some(shared) = self.shared.as_deref().map(lock) else { return };
-        if let Some(error) = &shared.failure {
-            out.add(
-                Code::ServiceHostSetupFailed,
-                format!("cannot answer for LoadBalancer addresses: {error}"),
-            );
-        }
-        for (name, address) in
-            self.addresses.iter().flat_map(|(name, all)| all.iter().map(move |it| (name, it.address)))
+        let Some(thread) = &self.thread else { return };
+        let is_same =
+            |sent: &Cluster| sent.is_current == is_current && sent.silent == *world.services.silent_peers();
+        if mem::take(&mut self.has_changed)
+            || have_nodes_changed
+            || !self.cluster.as_ref().is_some_and(is_same)
         {
-            let Some(outcome) = shared.outcomes.get(&address).filter(|outcome| outcome.is_unsettled) else {
-                continue;
+            let inputs = self.inputs(world, is_current);
+            self.cluster = Some(inputs.cluster.clone());
+            thread.send(inputs);
+        }
+        if self.signal.read().is_ok() {
+            self.results = thread.results();
+            self.has_new_results = true;
+        }
+    }
+
+    fn inputs(&self, world: &World, is_current: bool) -> Inputs {
+        let mut addresses: BTreeMap<IpAddr, LinkAddress> = BTreeMap::new();
+        for next in self.addresses.values().flatten() {
+            addresses
+                .entry(next.address)
+                .and_modify(|it| it.ballot.merge(&next.ballot))
+                .or_insert_with(|| next.clone());
+        }
+        let own = world.local.id();
+        let members = world.peers.iter().map(|node| node.id).chain([own]).collect();
+        let nodes =
+            world.peers.iter().flat_map(|node| node.addresses.iter().map(|it| (it.address(), node.id)));
+        let cluster = Cluster { own, members, silent: world.services.silent_peers().clone(), is_current };
+        Inputs { cluster, addresses, nodes: nodes.collect() }
+    }
+
+    /// Returns the addresses that no foreign host has, if they differ from the `known` ones.
+    pub(super) fn take_uncontested(&mut self, known: &BTreeSet<IpAddr>) -> Option<BTreeSet<IpAddr>> {
+        if !mem::take(&mut self.has_new_results) {
+            return None;
+        }
+        let is_uncontested =
+            |address: &IpAddr| match self.results.outcomes.get(address).and_then(|it| it.is_foreign) {
+                Some(is_foreign) => !is_foreign,
+                None => known.contains(address),
             };
-            let subject = format!("the address {address} of Service {name}");
-            if outcome.holders.len() > 1 {
-                let holders = Names::of(&outcome.holders);
-                out.add(Code::LoadBalancerAnsweredTwice, format!("several hosts answer for {subject}: {holders}; if one is not a node, give it another address"));
-            } else if let [host] = outcome.holders.as_slice() {
-                out.add(Code::LoadBalancerNotAnswered, format!("no node answers for {subject}, because the host {host} has it; remove that address from the IPPool, and apply the Service again"));
-            } else if outcome.has_candidates {
-                out.add(Code::LoadBalancerNotAnswered, format!("nobody answers for {subject}; check this node's link, and the agents of the other nodes"));
-            } else {
-                out.add(Code::LoadBalancerNotAnswered, format!("nobody answers for {subject}, because every node is excluded from load balancing or lacks a ready endpoint"));
-            }
-        }
-    }
-}
-
-/// The state of the thread.
-#[derive(Default)]
-struct Elections {
-    addresses: BTreeMap<IpAddr, LinkAddress>,
-    node_names: BTreeMap<IpAddr, String>,
-    /// The address of the node that each MAC address belongs to.
-    nodes: BTreeMap<Mac, IpAddr>,
-    elections: BTreeMap<IpAddr, Election>,
-    link: Option<(IfName, AddressProxy)>,
-    /// The addresses for which the kernel answers.
-    held: BTreeSet<IpAddr>,
-    refresh_at: Duration,
-}
-
-impl Elections {
-    fn run(mut self, shared: &Weak<Mutex<Shared>>) {
-        let start = Instant::now();
-        let mut failure = None;
-        while let Some(shared) = shared.upgrade() {
-            let mut inputs = lock(&shared);
-            inputs.outcomes = self.outcomes(start.elapsed());
-            inputs.failure = failure;
-            if let Some(names) = inputs.node_names.take() {
-                self.node_names = names;
-            }
-            if let Some(addresses) = inputs.addresses.take() {
-                self.addresses = addresses.into_iter().map(|it| (it.address, it)).collect();
-            }
-            drop(inputs);
-            drop(shared);
-            failure = self.step(start).err().map(|error| error_chain(&error));
-            if failure.is_some() {
-                self.link = None;
-                thread::sleep(REFRESH_INTERVAL);
-            }
-        }
+        let addresses =
+            self.addresses.values().flatten().map(|it| it.address).filter(is_uncontested).collect();
+        if addresses == *known { None } else { Some(addresses) }
     }
 
-    fn step(&mut self, start: Instant) -> Result<(), KernelError> {
-        let Some(name) = self.addresses.values().next().map(|it| it.link.clone()) else {
-            self.elections.clear();
-            if self.link.take().is_some() {
-                AddressProxy::clear()?;
-            }
-            thread::sleep(TICK * 4);
-            return Ok(());
+    pub(super) fn holders(&self, world: &World, address: IpAddr) -> Option<Vec<String>> {
+        let name = |holder: &Holder| match holder {
+            Holder::Node(node) if *node == world.local.id() => world.local.name().to_string(),
+            Holder::Node(node) => world.peers.name_of(node),
+            Holder::Program(node) => format!("another program on {}", world.peers.name_of(node)),
+            Holder::Other(mac) => mac.to_string(),
         };
-        let (mut proxy, has_carrier) = self.take_link(&name)?;
-        let now = start.elapsed();
-        if now >= self.refresh_at {
-            self.held = proxy.addresses()?;
-            self.refresh_at = now + REFRESH_INTERVAL;
-            self.identify_holders(&mut proxy);
-        }
-        self.poll(&mut proxy, has_carrier, now)?;
-        loop {
-            let left = (now + TICK).saturating_sub(start.elapsed());
-            if left.as_millis() == 0 {
-                break;
-            }
-            for heard in proxy.receive(left) {
-                self.take(heard, start.elapsed());
-            }
-        }
-        self.link = Some((name, proxy));
-        Ok(())
+        Some(self.results.outcomes.get(&address)?.holders.iter().map(name).collect())
     }
 
-    /// Returns the sockets for a link, and whether it has a carrier. Opens them again if the link was replaced.
-    fn take_link(&mut self, name: &IfName) -> Result<(AddressProxy, bool), KernelError> {
-        if let Some((open, mut proxy)) = self.link.take()
-            && open == *name
-            && let Some(has_carrier) = proxy.has_carrier()
+    pub(super) fn holders_at_risk(&self) -> impl Iterator<Item = NodeId> {
+        let holders =
+            self.results.outcomes.values().filter(|it| it.risk.is_some()).flat_map(|it| &it.holders);
+        holders.filter_map(|holder| if let Holder::Node(node) = holder { Some(*node) } else { None })
+    }
+
+    /// Returns the number of addresses for which a node answers.
+    pub(super) fn held(&self, node: NodeId) -> usize {
+        self.results.outcomes.values().filter(|it| it.holders.contains(&Holder::Node(node))).count()
+    }
+
+    pub(super) fn conditions(&self, world: &World, out: &mut Conditions) {
+        out.add_each(Code::ServiceHostSetupFailed, self.results.failures.iter().cloned());
+        for (code, message) in
+            self.results.outcomes.keys().filter_map(|address| self.problem(world, *address))
         {
-            return Ok((proxy, has_carrier));
-        }
-        let mut proxy = AddressProxy::open(name)?;
-        let has_carrier = proxy.has_carrier() == Some(true);
-        self.refresh_at = Duration::ZERO;
-        Ok((proxy, has_carrier))
-    }
-
-    /// Looks for unknown holders in the kernel's neighbor table.
-    fn identify_holders(&mut self, proxy: &mut AddressProxy) {
-        let mut holders = self.elections.values().flat_map(Election::other_holders);
-        if holders.all(|mac| self.nodes.contains_key(&mac)) {
-            return;
-        }
-        for (address, mac) in proxy.neighbors() {
-            if self.node_names.contains_key(&address) {
-                self.nodes.insert(mac, address);
-            }
+            out.add(code, message);
         }
     }
 
-    fn poll(
-        &mut self,
-        proxy: &mut AddressProxy,
-        has_carrier: bool,
-        now: Duration,
-    ) -> Result<(), KernelError> {
-        self.elections.retain(|address, _| self.addresses.contains_key(address));
-        for address in self.held.extract_if(.., |address| !self.addresses.contains_key(address)) {
-            proxy.set(address, false)?;
-        }
-        for LinkAddress { address, own, ballot, .. } in self.addresses.values() {
-            let was_holder = self.held.contains(address);
-            let election = self
-                .elections
-                .entry(*address)
-                .or_insert_with(|| Election::new(ballot.clone(), was_holder, now));
-            if election.ballot != *ballot {
-                election.ballot = ballot.clone();
-            }
-            election.addresses = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX);
-            let messages = election.poll(has_carrier, now);
-            if election.is_holder() != was_holder {
-                proxy.set(*address, !was_holder)?;
-                if was_holder {
-                    info!("this node no longer answers for the LoadBalancer address {address}");
-                    self.held.remove(address);
-                } else {
-                    info!("this node answers for the LoadBalancer address {address}");
-                    self.held.insert(*address);
+    pub(super) fn problem(&self, world: &World, address: IpAddr) -> Option<(Code, String)> {
+        let outcome =
+            self.results.outcomes.get(&address).filter(|it| it.is_unsettled || it.risk.is_some())?;
+        let users = self.addresses.iter().filter(|(_, all)| all.iter().any(|it| it.address == address));
+        let subject = format!("the address {address} of Service {}", Names::of(users.map(|(name, _)| name)));
+        let holders = Names::of(self.holders(world, address)?);
+        if let Some(risk) = outcome.risk {
+            let cause = match risk {
+                Risk::AgentStopped => "its agent does not run, so it misses changes; start the agent",
+                Risk::CutOff => {
+                    "it reaches no endpoint, or cannot use its interface; run `tartan status` there"
                 }
-            }
-            for message in messages {
-                match message {
-                    Message::Ask(host) => proxy.ask(*address, own.address(), host),
-                    Message::Announce => proxy.announce(*address),
+                Risk::Removed => {
+                    "it has left the cluster, and no node has taken over; check that a node is eligible"
                 }
-            }
-        }
-        Ok(())
-    }
-
-    fn take(&mut self, heard: Heard, now: Duration) {
-        match heard {
-            Heard::Question { address, sender, mac } => {
-                if self.elections.contains_key(&address)
-                    && self.node_names.contains_key(&sender)
-                    && self.nodes.get(&mac) != Some(&sender)
-                {
-                    self.nodes.retain(|_, other| *other != sender);
-                    self.nodes.insert(mac, sender);
-                }
-            }
-            Heard::Answer { address, mac } => {
-                let node = self.nodes.get(&mac).and_then(|address| self.node_names.get(address));
-                if let Some(election) = self.elections.get_mut(&address) {
-                    election.heard(mac, node.map(String::as_str), now);
-                }
-            }
-        }
-    }
-
-    fn outcomes(&self, now: Duration) -> BTreeMap<IpAddr, Outcome> {
-        let name = |mac: Mac| {
-            self.nodes
-                .get(&mac)
-                .and_then(|it| self.node_names.get(it))
-                .cloned()
-                .unwrap_or_else(|| mac.to_string())
-        };
-        let mut outcomes = BTreeMap::new();
-        for (address, election) in &self.elections {
-            let mut holders: Vec<String> = election.other_holders().map(name).collect();
-            if election.is_holder()
-                && let Some(link) = self.addresses.get(address)
-                && let Some(own) = self.node_names.get(&link.own.address())
-            {
-                holders.push(own.clone());
-            }
-            let outcome = Outcome {
-                holders,
-                is_holder: election.is_holder(),
-                is_unsettled: election.is_unsettled(now) || election.is_foreign(now),
-                has_candidates: election.ballot.has_candidates(),
             };
-            outcomes.insert(*address, outcome);
+            return Some((
+                Code::LoadBalancerAtRisk,
+                format!("node {holders} answers for {subject}, but {cause}"),
+            ));
         }
-        outcomes
+        if outcome.holders.len() > 1 {
+            let advice = "if one is not a node, give it another address; on a former node, run `tartan uninstall` or reboot";
+            return Some((
+                Code::LoadBalancerAnsweredTwice,
+                format!("several hosts answer for {subject}: {holders}; {advice}"),
+            ));
+        }
+        let message = if matches!(outcome.holders[..], [Holder::Other(_)]) {
+            format!(
+                "no node answers for {subject}, because the host {holders} has it; remove that address from the IPPool, and \
+                 apply the Service again"
+            )
+        } else if self
+            .addresses
+            .values()
+            .flatten()
+            .any(|it| it.address == address && it.ballot.has_candidates())
+        {
+            format!(
+                "no node answers for {subject}; check this node's link, and the links and agents of the other nodes"
+            )
+        } else {
+            format!(
+                "no node answers for {subject}, because every node is excluded from load balancing or lacks a ready endpoint"
+            )
+        };
+        Some((Code::LoadBalancerNotAnswered, message))
     }
 }

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant, SystemTime};
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 use tartan_http::{Handler, Reply, Serving};
-use tartan_model::{Family, ObjectName};
+use tartan_model::{Cidr, Family, ObjectName};
+
+use super::stale_flows::own_addresses;
 
 /// The port of `/healthz` and `/livez`.
 const NODE_PORT: Listener = (10_256, None);
@@ -38,7 +40,10 @@ struct Port {
 
 pub(super) struct HealthPorts {
     facts: Arc<Mutex<Facts>>,
-    servers: BTreeMap<Listener, io::Result<Serving>>,
+    /// The ranges of the addresses that have node ports. `None` stands for all addresses.
+    node_port_ranges: Option<Vec<Cidr>>,
+    /// The servers, each on one address or on all.
+    servers: BTreeMap<(Listener, Option<IpAddr>), io::Result<Serving>>,
     has_changed: bool,
     check_at: Option<Instant>,
 }
@@ -48,10 +53,10 @@ fn lock(facts: &Mutex<Facts>) -> MutexGuard<'_, Facts> {
 }
 
 impl HealthPorts {
-    pub(super) fn new(now: Instant) -> HealthPorts {
+    pub(super) fn new(node_port_ranges: Option<Vec<Cidr>>, now: Instant) -> HealthPorts {
         let facts =
             Arc::new(Mutex::new(Facts { current_at: now, is_draining: false, services: BTreeMap::new() }));
-        HealthPorts { facts, servers: BTreeMap::new(), has_changed: false, check_at: None }
+        HealthPorts { facts, node_port_ranges, servers: BTreeMap::new(), has_changed: false, check_at: None }
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
@@ -60,14 +65,27 @@ impl HealthPorts {
 
     /// Returns true if another program has kube-proxy's port.
     pub(super) fn is_shared(&self) -> bool {
-        matches!(self.servers.get(&NODE_PORT), Some(Err(error)) if error.kind() == ErrorKind::AddrInUse)
+        matches!(self.servers.get(&(NODE_PORT, None)), Some(Err(error)) if error.kind() == ErrorKind::AddrInUse)
     }
 
     pub(super) fn failures(&self) -> impl Iterator<Item = String> {
         let failed = self.servers.iter().filter_map(|(port, server)| Some((port, server.as_ref().err()?)));
-        failed.map(|((port, _), error)| {
+        failed.map(|(((port, _), _), error)| {
             format!("cannot serve the health checks of load balancers on port {port}: {error}")
         })
+    }
+
+    /// Returns the addresses on which a `healthCheckNodePort` is open. `None` stands for all.
+    fn node_port_addresses(&self) -> Vec<Option<IpAddr>> {
+        let Some(ranges) = &self.node_port_ranges else { return vec![None] };
+        let mut addresses = own_addresses().unwrap_or_default();
+        addresses
+            .retain(|address| !matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()));
+        addresses
+            .into_iter()
+            .filter(|address| ranges.iter().any(|range| range.contains(*address)))
+            .map(Some)
+            .collect()
     }
 
     pub(super) fn note(&mut self, name: &ObjectName, checks: Vec<(Listener, usize)>) {
@@ -95,26 +113,33 @@ impl HealthPorts {
             return;
         }
         self.has_changed = false;
-        let mut wanted: Vec<Listener> = Vec::new();
+        let mut wanted = Vec::new();
         if is_active {
-            wanted.extend(facts.services.keys());
-            wanted.push(NODE_PORT);
+            for address in self.node_port_addresses() {
+                let fits = |(_, family): &&Listener| {
+                    family.zip(address).is_none_or(|(family, it)| family == Family::of(it))
+                };
+                wanted.extend(facts.services.keys().filter(fits).map(|listener| (*listener, address)));
+            }
+            wanted.push((NODE_PORT, None));
         }
         // Stopping a server waits for its handlers, which need the lock.
         drop(facts);
         self.servers.retain(|port, server| wanted.contains(port) && server.is_ok());
-        for listener in wanted {
+        for (listener, address) in wanted {
             let serve = |socket| {
                 tartan_http::serve_on(socket, Arc::new(Port { listener, facts: self.facts.clone() }))
                     .map_err(io::Error::other)
             };
-            self.servers.entry(listener).or_insert_with(|| listen(listener).and_then(serve));
+            self.servers
+                .entry((listener, address))
+                .or_insert_with(|| listen(listener, address).and_then(serve));
         }
         self.check_at = if is_active { Some(now + INTERVAL) } else { None };
     }
 }
 
-fn listen((port, family): Listener) -> io::Result<TcpListener> {
+fn listen((port, family): Listener, address: Option<IpAddr>) -> io::Result<TcpListener> {
     let on = |address: IpAddr| {
         let socket = Socket::new(Domain::for_address(SocketAddr::new(address, port)), Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
@@ -124,6 +149,9 @@ fn listen((port, family): Listener) -> io::Result<TcpListener> {
         socket.bind(&SocketAddr::new(address, port).into())?;
         socket.listen(128).map(|()| socket.into())
     };
+    if let Some(address) = address {
+        return on(address);
+    }
     match family {
         Some(Family::Ipv4) => on(Ipv4Addr::UNSPECIFIED.into()),
         Some(Family::Ipv6) => on(Ipv6Addr::UNSPECIFIED.into()),
@@ -180,7 +208,7 @@ mod tests {
     #[test]
     fn replies_have_the_times_and_the_weight_that_kube_proxy_sends() {
         let age = Duration::from_secs(5);
-        let mut ports = HealthPorts::new(Instant::now().checked_sub(age).unwrap());
+        let mut ports = HealthPorts::new(None, Instant::now().checked_sub(age).unwrap());
         ports.note(&"shop/web".parse().unwrap(), vec![((32_000, None), 3)]);
         let get = |listener, path| Port { listener, facts: ports.facts.clone() }.handle(path, "");
         assert_eq!(get((32_000, None), "/").headers, [(WEIGHT, 3)]);

@@ -2,24 +2,28 @@
 //! checks, and answering for LoadBalancer addresses.
 
 mod announcer;
+mod elections;
 mod health;
 pub(crate) mod kube_proxy;
 mod node_ports;
 mod stale_flows;
 mod sysctls;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use tartan_dataplane::services::Frontend;
 use tartan_decide::{Scope, ServiceUpdate, Update, World, query};
 use tartan_kernel::Kernel;
-use tartan_model::{Code, ObjectName};
+use tartan_model::{Code, NodeId, ObjectName};
+use tartan_services::Infrastructure;
 use tartan_services::affinity::AffinityCleanup;
 use tracing::warn;
 
+use crate::cluster::ClusterSync;
 use crate::kernel::{KernelSync, Needs, NodeKernel};
 use crate::monitor::{Conditions, Context, Monitored, Samples};
 use crate::poll::PollSet;
@@ -40,8 +44,12 @@ pub(crate) struct Services {
     node_ports: NodePorts,
     sysctls: Sysctls,
     stale_flows: StaleFlows,
+    /// The previous agent's frontends, until the kernel has this agent's.
+    former_frontends: Vec<Frontend>,
     affinities: AffinityCleanup,
     announcer: Announcer,
+    /// The addresses that the store's backend was last told not to assign.
+    infrastructure: Option<Infrastructure>,
     health: HealthPorts,
     kube_proxy_runs: bool,
     has_kube_proxy_rules: bool,
@@ -57,17 +65,24 @@ impl Services {
     ) -> anyhow::Result<Services> {
         let is_loaded = kernel.real().is_some_and(Kernel::has_services_table);
         state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
+        let mut former_frontends = Vec::new();
+        if is_loaded && let Some(kernel) = kernel.real() {
+            former_frontends = kernel.service_frontends();
+            state.apply(Update::Services(ServiceUpdate::Uncontested(kernel.owned_service_addresses())));
+        }
         Ok(Services {
             is_in_kubernetes,
             changed: BTreeSet::new(),
             have_nodes_changed: true,
             unloaded: BTreeSet::new(),
             node_ports: NodePorts::new(busy_ports_file, now),
-            sysctls: Sysctls::default(),
+            sysctls: Sysctls::new(is_in_kubernetes),
             stale_flows: StaleFlows::new(now)?,
+            former_frontends,
             affinities: AffinityCleanup::default(),
-            announcer: Announcer::default(),
-            health: HealthPorts::new(now),
+            announcer: Announcer::new()?,
+            infrastructure: None,
+            health: HealthPorts::new(state.world().services.settings().node_port_ranges.clone(), now),
             kube_proxy_runs: false,
             has_kube_proxy_rules: false,
         })
@@ -75,6 +90,7 @@ impl Services {
 
     pub(crate) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
         self.stale_flows.register(polls);
+        self.announcer.register(polls);
         polls.tick_at(
             [self.node_ports.deadline(), self.affinities.deadline(), self.health.deadline()]
                 .into_iter()
@@ -118,6 +134,7 @@ impl Services {
         &mut self,
         state: &mut NodeState,
         sync: &mut KernelSync<impl NodeKernel>,
+        cluster: &ClusterSync,
         now: Instant,
     ) {
         if !state.world().local.in_sync() || sync.kernel().real().is_none() {
@@ -128,7 +145,13 @@ impl Services {
         if is_loaded != state.world().services.is_loaded() {
             state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
         }
+        if self.kube_proxy_runs != state.world().services.has_other_proxy() {
+            state.apply(Update::Services(ServiceUpdate::OtherProxy(self.kube_proxy_runs)));
+        }
         let world = state.world();
+        if self.is_in_kubernetes && self.have_nodes_changed {
+            self.report_infrastructure(world, cluster);
+        }
         for name in mem::take(&mut self.changed) {
             if self.is_in_kubernetes {
                 self.health.note(&name, query::health_checks(world, &name));
@@ -143,15 +166,34 @@ impl Services {
             self.affinities.note(&name, &balancers, now);
             self.announcer.set_service(&name, query::link_addresses(world, &name));
         }
-        self.announcer.settle(is_active, self.have_nodes_changed, || node_names(world));
-        self.have_nodes_changed = false;
         let is_current = is_loaded && self.unloaded.is_empty();
+        let is_replaced = if is_active { is_current } else { !sync.view().has_services_table() };
+        if is_replaced && !self.former_frontends.is_empty() {
+            self.stale_flows.note_former(mem::take(&mut self.former_frontends));
+        }
+        if is_active {
+            self.announcer.settle(world, self.have_nodes_changed, is_current && cluster.connection().is_ok());
+        } else {
+            self.announcer.stop();
+        }
+        self.have_nodes_changed = false;
         self.health.settle(is_loaded && self.is_in_kubernetes, is_current, world.services.is_draining(), now);
         let Some(kernel) = sync.kernel().real() else { return };
         let table = if is_loaded { world.services.table() } else { None };
         self.sysctls.set(kernel, table, &self.announcer.links());
         self.clean_affinities(kernel, is_loaded, now);
         self.stale_flows.settle(kernel, world, now);
+        if let Some(addresses) = self.announcer.take_uncontested(world.services.uncontested()) {
+            state.apply(Update::Services(ServiceUpdate::Uncontested(addresses)));
+        }
+    }
+
+    fn report_infrastructure(&mut self, world: &World, cluster: &ClusterSync) {
+        let addresses = query::infrastructure(world);
+        if self.infrastructure.as_ref() != Some(&addresses) {
+            self.infrastructure = Some(addresses.clone());
+            cluster.set_infrastructure(addresses);
+        }
     }
 
     fn clean_affinities(&mut self, kernel: &mut Kernel, has_table: bool, now: Instant) {
@@ -178,19 +220,23 @@ impl Services {
     }
 
     /// Returns who answers for an address, or `None` if this node takes no part in its election.
-    pub(crate) fn holders(&self, address: IpAddr) -> Option<Vec<String>> {
-        self.announcer.holders(address)
+    pub(crate) fn holders(&self, world: &World, address: IpAddr) -> Option<Vec<String>> {
+        self.announcer.holders(world, address)
+    }
+
+    /// Returns the reason why clients on the link may not reach a LoadBalancer address.
+    pub(crate) fn announcement_problem(&self, world: &World, address: IpAddr) -> Option<String> {
+        self.announcer.problem(world, address).map(|(_, message)| message)
+    }
+
+    /// Returns the holders of LoadBalancer addresses whose failure only probes may reveal.
+    pub(crate) fn holders_at_risk(&self) -> impl Iterator<Item = NodeId> {
+        self.announcer.holders_at_risk()
     }
 
     pub(crate) fn kube_proxy_runs(&self) -> bool {
         self.kube_proxy_runs
     }
-}
-
-fn node_names(world: &World) -> BTreeMap<IpAddr, String> {
-    let own = world.local.node();
-    let nodes = world.peers.iter().chain(&own);
-    nodes.flat_map(|node| node.addresses.iter().map(|it| (it.address(), node.name.to_string()))).collect()
 }
 
 impl Monitored for Services {
@@ -205,7 +251,8 @@ impl Monitored for Services {
         }
         out.add_each(Code::ServiceHostSetupFailed, self.sysctls.failures());
         out.add_each(Code::ServiceHostSetupFailed, self.stale_flows.failure());
-        self.announcer.conditions(out);
+        self.announcer.conditions(context.world, out);
+        out.add_each(Code::NodesLackServices, query::ignored_annotations(context.world));
         let unannounced = query::unannounced_addresses(context.world);
         out.add_each(Code::LoadBalancerNotAnswered, unannounced.into_iter().map(|(_, message)| message));
     }
@@ -219,7 +266,7 @@ impl Monitored for Services {
             "announced_addresses",
             "LoadBalancer addresses for which this node answers ARP or NDP",
             &[],
-            self.announcer.held(),
+            self.announcer.held(context.world.local.id()),
         );
     }
 }

@@ -12,7 +12,7 @@ use std::time::Instant;
 use anyhow::Context;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use tartan_dataplane::services::Balancer;
+use tartan_dataplane::services::{Balancer, Frontend};
 use tartan_decide::World;
 use tartan_kernel::{Flow, Kernel, forget_flows};
 use tartan_model::{Node, ObjectName, Protocol};
@@ -50,6 +50,10 @@ impl StaleFlows {
 
     pub(super) fn note(&mut self, name: &ObjectName, balancers: &[Balancer]) {
         self.cleanup.note(name, balancers);
+    }
+
+    pub(super) fn note_former(&mut self, frontends: Vec<Frontend>) {
+        self.cleanup.note_former(frontends);
     }
 
     pub(super) fn settle(&mut self, kernel: &mut Kernel, world: &World, now: Instant) {
@@ -99,7 +103,7 @@ fn delete(pass: &Pass, peers: BTreeSet<IpAddr>) -> Outcome {
     Ok(servers.into_inner())
 }
 
-fn own_addresses() -> nix::Result<BTreeSet<IpAddr>> {
+pub(super) fn own_addresses() -> nix::Result<BTreeSet<IpAddr>> {
     let mut all = BTreeSet::new();
     for address in getifaddrs()?.filter_map(|interface| interface.address) {
         if let Some(address) = address.as_sockaddr_in() {

@@ -13,10 +13,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use tartan_decide::{PathState, Record, Update};
-use tartan_model::{AttachmentKey, Cidr, Endpoint, NetnsLocation, NetworkName, Path};
+use tartan_model::{AttachmentKey, Cidr, Endpoint, NetnsLocation, NetworkName, Path, PodName};
 use tartan_store::{BlockKey, Durability, Entry, Expect, Sqlite, Store};
 use tracing::{info, warn};
 
+use super::backup::{Backup, Write};
+
+const FILE: &str = "records.db";
 const ENDPOINTS: &str = "endpoint/";
 const RELEASED: &str = "released/";
 const BRIDGES: &str = "bridge/";
@@ -30,6 +33,10 @@ const UPLINK: &str = "uplink";
 const PATHS: &str = "path/";
 /// Key of the boot ID under which the records were written.
 const BOOT: &str = "boot";
+/// Key that exists from a restoration of the journal until its pods have been compared with the API server's.
+const RESTORED: &str = "restored";
+/// Key of the pods that were disconnected, because their records were lost.
+const LOST_PODS: &str = "lost-pods";
 /// Key that is written to test whether the journal is writable.
 const WRITE_TEST: &str = "tried";
 /// Maximum number of released addresses that are remembered across a restart.
@@ -45,6 +52,7 @@ type NewError = Option<String>;
 /// The node's persistent records, and the state of failed writes.
 pub struct Journal {
     store: Sqlite,
+    backup: Option<Backup>,
     /// The machine's boot ID (`boot_id` in random(4)), if known.
     boot: Option<String>,
     /// The number of transactions since the last checkpoint.
@@ -84,12 +92,13 @@ struct StoredEndpoint {
 impl Journal {
     /// Opens the journal in `state_dir`. `boot` is the machine's current boot ID.
     pub fn open_in_boot(state_dir: &std::path::Path, boot: Option<String>) -> anyhow::Result<Journal> {
-        let path = state_dir.join("records.db");
+        let path = state_dir.join(FILE);
         let open = || Sqlite::open(&path).context("cannot open the node's pod records");
         let (store, other) = (open()?, open()?);
         store.disable_auto_checkpoint()?;
         Ok(Journal {
             store,
+            backup: None,
             boot,
             written: Cell::new(0),
             log: Checkpointer::start(other)?,
@@ -97,6 +106,67 @@ impl Journal {
             unpersisted: Vec::new(),
             retry_at: None,
         })
+    }
+
+    /// Restores a lost journal and the node's ID from the backup, if one of its pods still runs.
+    pub(crate) fn restore(state_dir: &std::path::Path, backup: &Backup) -> anyhow::Result<()> {
+        let path = state_dir.join(FILE);
+        // An interrupted restoration leaves an empty journal.
+        let store = Sqlite::open(&path)?;
+        if store.get(BOOT)?.is_some() || !store.list(ENDPOINTS)?.entries.is_empty() {
+            return Ok(());
+        }
+        let mut records = match backup.read() {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            records => records?,
+        };
+        let values = records
+            .iter()
+            .filter(|(key, _)| key.starts_with(ENDPOINTS))
+            .filter_map(|(_, value)| value.as_ref());
+        let mut endpoints = values.filter_map(|value| serde_json::from_slice::<StoredEndpoint>(value).ok());
+        if !endpoints.any(|stored| netns_exists(&stored.endpoint)) {
+            return Ok(());
+        }
+        warn!("{} is lost, and is restored from the copy in the run directory", path.display());
+        backup.restore_id()?;
+        records.push((RESTORED.into(), Some(b"true".to_vec())));
+        Ok(store.write_all(&records)?)
+    }
+
+    /// Copies the records to a backup, now and at each change.
+    pub(crate) fn keep_backup(&mut self, backup: Backup) -> anyhow::Result<()> {
+        let records: Vec<Write> =
+            self.store.list("")?.entries.into_iter().map(|it| (it.key, Some(it.value))).collect();
+        backup.replace(records.iter().filter(|it| needs_backup(it)))?;
+        self.backup = Some(backup);
+        Ok(())
+    }
+
+    /// Returns true, once, if the records come from the backup.
+    pub(crate) fn take_restored(&self) -> anyhow::Result<bool> {
+        let is_restored = self.store.get(RESTORED)?.is_some();
+        if is_restored {
+            self.write_all(&[(RESTORED.into(), None)])?;
+        }
+        Ok(is_restored)
+    }
+
+    pub(crate) fn lost_pods(&self) -> anyhow::Result<BTreeSet<PodName>> {
+        let Some(entry) = self.store.get(LOST_PODS)? else { return Ok(BTreeSet::new()) };
+        Ok(serde_json::from_slice(&entry.value).unwrap_or_default())
+    }
+
+    pub(crate) fn set_lost_pods(&self, pods: &BTreeSet<PodName>) -> anyhow::Result<()> {
+        self.write_all(&[(LOST_PODS.into(), Some(serde_json::to_vec(pods)?))])
+    }
+
+    fn write_all(&self, writes: &[Write]) -> anyhow::Result<()> {
+        self.store.write_all(writes)?;
+        if let Some(backup) = &self.backup {
+            writes.iter().filter(|it| needs_backup(it)).for_each(|write| backup.update(write));
+        }
+        Ok(())
     }
 
     /// Returns all records as updates, in the order in which they must be applied.
@@ -146,7 +216,7 @@ impl Journal {
                 serde_json::from_slice(&entry.value).with_context(|| parse_error(&name))?;
             writes.push((name, Some(stored(&found.endpoint, true)?)));
         }
-        Ok(self.store.write_all(&writes)?)
+        self.write_all(&writes)
     }
 
     /// Stores the current boot ID, and returns true if the records are from an earlier boot. In that case, interfaces
@@ -165,7 +235,7 @@ impl Journal {
                 writes.push((endpoint_key(&endpoint.key), Some(stored(endpoint, true)?)));
             }
         }
-        self.store.write_all(&writes)?;
+        self.write_all(&writes)?;
         Ok(before.is_some())
     }
 
@@ -249,7 +319,7 @@ impl Journal {
             return Ok(());
         }
         let writes: Vec<_> = records.iter().map(entry_of).collect::<Result<_, _>>()?;
-        self.store.write_all(&writes)?;
+        self.write_all(&writes)?;
         self.written.set(self.written.get() + 1);
         if self.written.get() >= CHECKPOINT_INTERVAL {
             self.written.set(0);
@@ -351,6 +421,11 @@ fn entry_of(record: &Record) -> anyhow::Result<(String, Option<Vec<u8>>)> {
 
 fn stored(endpoint: &Endpoint, adding: bool) -> serde_json::Result<Vec<u8>> {
     serde_json::to_vec(&StoredEndpoint { endpoint: endpoint.clone(), adding })
+}
+
+/// Returns false for the released addresses, which are many, and only decide the order in which addresses are reused.
+fn needs_backup((key, _): &Write) -> bool {
+    !key.starts_with(RELEASED)
 }
 
 fn endpoint_key(key: &AttachmentKey) -> String {

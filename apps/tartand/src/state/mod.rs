@@ -1,6 +1,7 @@
 //! The node's state: its model of the cluster, its records on disk, and the outdated parts of the desired state.
 
 mod arrivals;
+mod backup;
 mod journal;
 mod monitor;
 mod object;
@@ -17,6 +18,7 @@ use tartan_model::{AttachmentKey, HostPort, InterfaceAddress, NodeId};
 use tracing::{error, warn};
 
 pub(crate) use arrivals::{Arrival, Handovers};
+pub(crate) use backup::Backup;
 pub use journal::Journal;
 pub(crate) use journal::is_same_netns;
 pub(crate) use object::{affects_conditions, is_current};

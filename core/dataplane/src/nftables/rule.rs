@@ -191,6 +191,7 @@ pub enum Field {
     Ipv6HopLimit,
     ArpSenderMac,
     ArpSenderIpv4,
+    ArpTargetMac,
     ArpTargetIpv4,
     SourcePort,
     DestinationPort,

@@ -17,7 +17,7 @@ pub static CLIENTS: ByFamily = by_family!("clients", |name, F| {
 /// Pairs each affinity ID with its timeout in seconds.
 pub(super) static TIMEOUTS: Set = Set::new("timeouts", &[Mark, Mark]);
 /// The addresses that only Services use.
-pub(super) static OWNED: ByFamily = by_family!("owned", |name, F| Set::new(name, &[Address(F)]));
+pub static OWNED: ByFamily = by_family!("owned", |name, F| Set::new(name, &[Address(F)]));
 /// The frontends that accept only the clients in [`SOURCES`].
 pub(super) static RESTRICTED: ByFamily =
     by_family!("restricted", |name, F| Set::new(name, &[Address(F), Protocol, Port]));

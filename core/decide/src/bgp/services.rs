@@ -1,5 +1,6 @@
 //! The Service addresses that this node announces over BGP, and those that it must not forward.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use tartan_model::{Cidr, InterfaceAddress, Node};
@@ -9,7 +10,7 @@ use tartan_objects::network::Network;
 use crate::World;
 use crate::networks::egress::without;
 use crate::policy::failsafe::felix_settings;
-use crate::services::reach::{has_services, on_link};
+use crate::services::reach::{has_services, is_selected, on_link};
 
 /// The Kubernetes label that excludes a node from load balancing ("Well-Known Labels, Annotations and Taints").
 const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -41,7 +42,8 @@ pub(crate) fn is_excluded(world: &World, node: &Node) -> bool {
 /// that accept traffic only on nodes with an endpoint. Returns nothing if this node is excluded from load balancing.
 pub(super) fn announced(world: &World) -> Vec<Cidr> {
     let awaits_rules = world.services.table().is_some() && !world.services.is_loaded();
-    if awaits_rules || world.local.node().is_none_or(|own| is_excluded(world, &own)) {
+    let Some(own) = world.local.node() else { return Vec::new() };
+    if awaits_rules || is_excluded(world, &own) {
         return Vec::new();
     }
     let mut whole: Vec<Cidr> = Vec::new();
@@ -58,12 +60,16 @@ pub(super) fn announced(world: &World) -> Vec<Cidr> {
     }
     let is_in = |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.contains(address));
     let ranges = ranges(world);
-    let anywhere = world.services.exposed().flat_map(|it| &it.anywhere);
+    // If a Service with the policy Local shares an address, only the nodes with its endpoints may attract the traffic.
+    let elsewhere: BTreeSet<&IpAddr> = world.services.exposed().flat_map(|it| &it.elsewhere).collect();
+    let anywhere = world.services.exposed().flat_map(|it| &it.anywhere).filter(|it| !elsewhere.contains(it));
     let local = world.services.exposed().flat_map(|it| &it.local);
     let single = anywhere.filter(|address| !is_in(&whole, **address)).chain(local);
     let single = single.filter(|address| is_in(&ranges, **address) && on_link(world, **address).is_none());
-    let single: Vec<Cidr> = single.map(|address| Cidr::host(*address)).collect();
-    [whole, single].concat()
+    let single: BTreeSet<IpAddr> =
+        single.copied().filter(|address| is_selected(world, &own, *address)).collect();
+    whole.extend(single.into_iter().map(Cidr::host));
+    whole
 }
 
 /// Returns the ranges to which this node forwards nothing, because a router would send the packets back. They do not overlap.
@@ -75,6 +81,7 @@ pub(crate) fn unforwarded(world: &World) -> Vec<Cidr> {
         return Vec::new();
     }
     let links = world.local.router_links().iter().flat_map(|link| &link.addresses);
+    let links = links.chain(world.services.host_links().links.values().flatten());
     let subnets = world.local.uplink_addresses().chain(links).map(InterfaceAddress::network);
     let reachable: Vec<Cidr> = world.networks.iter().flat_map(Network::ranges).chain(subnets).collect();
     // A default route is never accepted as a Service range by routers, and would cut off all pods.

@@ -12,6 +12,7 @@ use tartan_objects::network::Network;
 use tartan_paths::{Reason, SelectedPath};
 
 use crate::lookups::resolvers_of;
+use crate::services::reach::{has_services, is_only_proxy};
 use crate::{Choice, Condition, Scope, World, paths};
 
 /// What the agent knows about a node, apart from the World.
@@ -85,13 +86,32 @@ impl NetworkChange<'_> {
 
     /// Returns the outages that follow from the cluster's state alone.
     pub fn outages(&self) -> Vec<ConditionRow> {
-        let mut outages: Vec<ConditionRow> = self.missing_passwords().into_iter().collect();
+        let mut outages: Vec<ConditionRow> =
+            self.missing_passwords().into_iter().chain(self.lost_services()).collect();
         for (old, new) in self.pairs() {
             outages.extend(self.disturbed_pods(old, new));
             outages.extend(self.lost_resolvers(old, new));
         }
         outages.extend(self.unpredictable_nodes());
         outages
+    }
+
+    /// Returns an outage if Tartan stops implementing Services on Kubernetes nodes that have no other proxy.
+    fn lost_services(&self) -> Option<ConditionRow> {
+        if !has_services(self.before) || has_services(self.after) {
+            return None;
+        }
+        let peers =
+            self.before.peers.iter().filter(|peer| peer.health.as_ref().is_some_and(|it| it.is_only_proxy));
+        let mut nodes: BTreeSet<&NodeName> = peers.map(|peer| &peer.name).collect();
+        if is_only_proxy(self.before) {
+            nodes.insert(self.before.local.name());
+        }
+        let nodes = Names::of(nodes);
+        let message = format!(
+            "would stop all Services on {nodes}, where kube-proxy does not run; start it first, or keep spec.services"
+        );
+        (nodes.count() > 0).then(|| outage("NoServiceProxy", message, nodes.count()))
     }
 
     /// Returns an outage if there are rules by DNS name, and a resolver is no longer trusted.
@@ -109,7 +129,8 @@ impl NetworkChange<'_> {
 
     /// Returns the outages that are certain, and that last until a user acts. All nodes find them alike.
     pub fn lasting_outages(&self) -> Vec<ConditionRow> {
-        let mut outages: Vec<ConditionRow> = self.missing_passwords().into_iter().collect();
+        let mut outages: Vec<ConditionRow> =
+            self.missing_passwords().into_iter().chain(self.lost_services()).collect();
         for (old, new) in self.pairs() {
             // Other nodes keep their routes to the blocks of a removed pool, but a segment reaches only its pools.
             let lasts = |it: &ConditionRow| {
@@ -366,7 +387,7 @@ fn outage(code: &str, message: String, count: usize) -> ConditionRow {
 }
 
 /// Returns the settings of a network that users notice, each with its value as text.
-fn settings(world: &World, network: &Network) -> [(&'static str, String); 20] {
+fn settings(world: &World, network: &Network) -> [(&'static str, String); 21] {
     let word = |value: &dyn std::fmt::Debug| format!("{value:?}").to_lowercase();
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     [
@@ -397,5 +418,6 @@ fn settings(world: &World, network: &Network) -> [(&'static str, String); 20] {
         ),
         ("lookupGraceSeconds", network.lookup_grace_seconds.to_string()),
         ("lookupRenewal", network.lookup_renewal.to_string()),
+        ("announceOnAllInterfaces", network.announce_on_all_interfaces.to_string()),
     ]
 }

@@ -7,74 +7,18 @@ use std::sync::Arc;
 use tartan_api::container::NAMESPACE;
 use tartan_api::services::{ServiceEndpointRow, ServicePortRow, ServiceRow};
 use tartan_bgp::PeerReport;
-use tartan_model::{Cidr, Family, Feature, IfName, InterfaceAddress, Node, ObjectName};
+use tartan_model::{Family, ObjectName};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::service as stored;
-use tartan_services::election::Ballot;
-use tartan_services::{Catalog, Readiness, Service, targets};
+use tartan_services::{Catalog, Conflict, Readiness, Service, ServiceProxy, targets};
 
 use crate::bgp::carried::Obstacle;
-use crate::bgp::services::{is_excluded, ranges};
+use crate::bgp::services::ranges;
+use crate::query::announcements::accepting;
 use crate::services::definitions::{preview, stored_services, time_of};
 use crate::services::has_services;
-use crate::services::reach::on_link;
+use crate::services::node;
 use crate::{World, bgp};
-
-/// An address that one node on the uplink answers for.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LinkAddress {
-    pub address: IpAddr,
-    pub link: IfName,
-    /// This node's address in the same subnet.
-    pub own: InterfaceAddress,
-    pub ballot: Ballot,
-}
-
-/// Returns the addresses of a Service that are announced by ARP or NDP on this node's uplink.
-pub fn link_addresses(world: &World, name: &ObjectName) -> Vec<LinkAddress> {
-    let proxy = world.services.proxy();
-    let Some(service) = world.services.served(name) else { return Vec::new() };
-    let Some(uplink) = world.local.uplink() else { return Vec::new() };
-    if service.is_ignored {
-        return Vec::new();
-    }
-    let elect = |address: IpAddr| {
-        let own = on_link(world, address)?;
-        let neighbors = neighbors(world, address);
-        let candidates =
-            accepting(world, service, &neighbors).map(|node| Arc::from(node.name.as_str())).collect();
-        let is_silent = |node: &str| proxy.is_silent(node);
-        let ballot =
-            Ballot::new(address, world.local.name().as_str().into(), candidates, neighbors.len(), is_silent);
-        Some(LinkAddress { address, link: uplink.name.clone(), own, ballot })
-    };
-    service.load_balancer_addresses().filter_map(elect).collect()
-}
-
-/// Returns the nodes that have an address in the same subnet.
-fn neighbors(world: &World, address: IpAddr) -> Vec<Node> {
-    world
-        .peers
-        .with_local(&world.local)
-        .filter(|node| node.addresses.iter().any(|it| it.network().contains(address)))
-        .collect()
-}
-
-/// Returns the nodes that accept a Service's traffic from outside.
-fn accepting<'a>(world: &World, service: &Service, nodes: &'a [Node]) -> impl Iterator<Item = &'a Node> {
-    let ready = world
-        .services
-        .proxy()
-        .catalog()
-        .endpoints(&service.name)
-        .filter(|it| it.readiness == Readiness::Ready);
-    let with_endpoint: BTreeSet<&str> = ready.filter_map(|endpoint| endpoint.node.as_deref()).collect();
-    nodes.iter().filter(move |node| {
-        node.supports(Feature::Services)
-            && !is_excluded(world, node)
-            && (!service.spec.is_externally_local() || with_endpoint.contains(node.name.as_str()))
-    })
-}
 
 /// Returns a Service's `healthCheckNodePort` with the number of its ready endpoints on this node. A dual-stack Service has one
 /// for each family. Another answers in both, because a load balancer may check an IPv6 Service by IPv4.
@@ -97,36 +41,6 @@ pub fn health_checks(world: &World, name: &ObjectName) -> Vec<((u16, Option<Fami
     checks
 }
 
-/// Returns a message for each LoadBalancer address from Tartan's pools that no node can announce by ARP, NDP or BGP.
-pub fn unannounced_addresses(world: &World) -> Vec<(IpAddr, String)> {
-    let proxy = world.services.proxy();
-    let pools = &proxy.settings().pools;
-    if world.services.table().is_none() || pools.is_empty() {
-        return Vec::new();
-    }
-    let nodes = Vec::from_iter(world.peers.with_local(&world.local));
-    if nodes.iter().any(|node| bgp::has_router(world, node)) {
-        return Vec::new();
-    }
-    let subnets: BTreeSet<Cidr> =
-        nodes.iter().flat_map(|node| &node.addresses).map(|it| it.network()).collect();
-    let is_unannounced = |address: &IpAddr| {
-        pools.iter().any(|it| it.contains(*address)) && !subnets.iter().any(|it| it.contains(*address))
-    };
-    let mut messages = Vec::new();
-    for service in proxy.catalog().services().filter(|it| !it.is_ignored) {
-        for address in service.load_balancer_addresses().filter(is_unannounced) {
-            let message = format!(
-                "no node announces {address} of Service {}, because it is outside the nodes' subnets and there is no BGP \
-                 router; add a BGPPeer, or use an IPPool in the nodes' subnet",
-                service.name
-            );
-            messages.push((address, message));
-        }
-    }
-    messages
-}
-
 /// Lists all Services. `holders` returns who answers for an address, or `None` if this node takes no part in its election.
 /// `peers` are this node's BGP sessions.
 pub fn report_services(
@@ -137,6 +51,10 @@ pub fn report_services(
     let catalog = world.services.proxy().catalog();
     let nodes = Vec::from_iter(world.peers.with_local(&world.local));
     let by_bgp = if bgp::bgp_routers(world).next().is_some() { ranges(world) } else { Vec::new() };
+    let is_in_subnet = |address: IpAddr| {
+        world.services.proxy().settings().pool_of(address).is_none_or(|pool| pool.interfaces.is_none())
+            && nodes.iter().flat_map(|node| &node.addresses).any(|it| it.network().contains(address))
+    };
     let row = |service: &Service| {
         let external_addresses: Vec<IpAddr> =
             service.load_balancer_addresses().chain(service.external_ips()).collect();
@@ -144,8 +62,8 @@ pub fn report_services(
         for &address in &external_addresses {
             if let Some(holders) = holders(address) {
                 announcers.extend(holders);
-            } else if by_bgp.iter().any(|it| it.contains(address)) && neighbors(world, address).is_empty() {
-                for node in accepting(world, service, &nodes) {
+            } else if by_bgp.iter().any(|it| it.contains(address)) && !is_in_subnet(address) {
+                for node in accepting(world, service, address, nodes.iter()) {
                     if bgp::has_router(world, node)
                         && Obstacle::of(world, node, Family::of(address), peers).is_none()
                         && !world.services.proxy().is_silent(node.name.as_str())
@@ -244,6 +162,8 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
             ));
         }
     }
+    let mut proxy = ServiceProxy::default();
+    proxy.set_settings(node::settings(world));
     for object in objects {
         let name = object.metadata.object_name();
         let service = services.iter().find(|service| service.name == name);
@@ -268,6 +188,13 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
             return Err(format!("Service {name}: {reason}"));
         }
         if let Some(service) = service {
+            for (frontend, (exposure, _)) in service.frontends() {
+                if let Some(Conflict::Infrastructure(_, kind)) =
+                    proxy.infrastructure_conflict(service, frontend, exposure)
+                {
+                    return Err(format!("Service {name}: {frontend} is {kind}; choose another address"));
+                }
+            }
             let assigned = Vec::from_iter(service.load_balancer_addresses());
             object.metadata.annotations.load_balancer_addresses =
                 (!assigned.is_empty()).then(|| serde_json::json!(assigned).to_string());

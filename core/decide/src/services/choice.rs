@@ -32,18 +32,36 @@ pub(crate) fn decide_service(world: &World, name: &ObjectName) -> Decision {
     let Some(service) = world.services.served(name) else {
         return Decision::default();
     };
-    let (balancers, conflicts) = proxy.balancers(name);
-    let mut rows: Vec<Row> = balancers.iter().flat_map(Balancer::rows).collect();
-    // The kernel answers ARP for a proxy entry only if the address is routed to another link (net/ipv4/arp.c, `arp_process`).
-    for address in service.load_balancer_addresses() {
-        if address.is_ipv4()
+    let (mut balancers, conflicts) = proxy.balancers(name);
+    let mut routes = Vec::new();
+    for address in service.load_balancer_addresses().filter(|it| proxy.may_announce(service, *it)) {
+        let link = on_link(world, address);
+        let is_here = |balancer: &Balancer| balancer.frontend.host.address() == Some(address);
+        let infrastructure = &proxy.settings().infrastructure;
+        let is_resolver = infrastructure.is_resolver(address);
+        let may_be_foreign = match link {
+            Some(_) => !world.services.uncontested.contains(&address),
+            None => is_resolver || infrastructure.is_in_subnet(address),
+        };
+        if may_be_foreign {
+            // Another host's route and its other ports must stay as they are.
+            if is_resolver && link.is_some() {
+                balancers.retain(|it| !is_here(it));
+            }
+            for balancer in balancers.iter_mut().filter(|it| is_here(it)) {
+                balancer.owns_address = false;
+            }
+        } else if let Some((_, own)) = link
+            && address.is_ipv4()
             && world.local.no_uplink().is_none()
-            && let Some(own) = on_link(world, address)
         {
-            let route = Route::onto(Cidr::host(address), &IfName::LOOPBACK, Some(own.address()));
-            rows.push(Row::Route(Route { metric: metric::SERVICES, ..route }));
+            // The kernel answers ARP for a proxy entry only if the address is routed to another link (net/ipv4/arp.c,
+            // `arp_process`).
+            let route = Route::onto(Cidr::host(address), &IfName::LOOPBACK, Some(own));
+            routes.push(Row::Route(Route { metric: metric::SERVICES, ..route }));
         }
     }
+    let rows = balancers.iter().flat_map(Balancer::rows).chain(routes).collect();
     let unserved = |reason| Condition::ServiceNotServed { service: name.to_string(), reason };
     let conditions = conflicts.iter().map(ToString::to_string).map(unserved).collect();
     Decision { choice: Some(Choice::Services(rows)), conditions, ..Decision::default() }

@@ -15,7 +15,7 @@ use tartan_services::load_balancer::{Settings, plan};
 use tartan_services::{Ingress, Service, labels};
 
 use super::members::{self, Member};
-use super::node::{families, service_ranges};
+use super::node::{families, infrastructure, service_ranges};
 use crate::World;
 
 /// The last millisecond that RFC 3339 can express.
@@ -201,25 +201,21 @@ fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -
     for (name, problem) in assign(&space, &mut all) {
         derived.problems.push((name.to_string(), problem.to_string()));
     }
-    add_load_balancers(world, of_nodes(), proposed, &mut all, &mut derived);
+    add_load_balancers(world, proposed, &mut all, &mut derived);
     (all, derived)
 }
 
 fn add_load_balancers(
     world: &World,
-    nodes: impl Iterator<Item = std::net::IpAddr>,
     proposed: &[stored::Service],
     all: &mut [Service],
     derived: &mut Derived,
 ) {
     let reserved =
         |it: &IpReservation| it.spec.reserved_cidrs.iter().map(|ReservedRange(range)| *range).collect();
-    let mut settings = Settings {
-        pools: world
-            .objects
-            .all::<IpPool>()
-            .map(|it| (it.metadata.name.to_string(), it.spec.clone()))
-            .collect(),
+    let infrastructure = infrastructure(world);
+    let settings = Settings {
+        pools: world.objects.all::<IpPool>().map(|it| (it.metadata.name.to_string(), it.clone())).collect(),
         reserved: world
             .objects
             .all::<IpReservation>()
@@ -227,9 +223,10 @@ fn add_load_balancers(
             .collect(),
         networks: world.networks.iter().map(|it| (it.name.to_string(), it.ranges().collect())).collect(),
         being_stored: Some(proposed.iter().map(|it| it.metadata.object_name()).collect()),
-        ..Settings::default()
+        infrastructure: infrastructure.addresses(),
+        resolvers: infrastructure.resolvers(),
+        only_on_request: false,
     };
-    settings.node_addresses = nodes.filter(|address| settings.contains(*address)).collect();
     let text = |labels: &tartan_objects::label::Labels| {
         labels.iter().map(|(key, it)| (key.as_str().into(), it.as_str().into())).collect()
     };
@@ -237,7 +234,9 @@ fn add_load_balancers(
         world.workloads.namespaces().map(|(name, labels)| (name.to_string(), text(labels))).collect();
     for service in all.iter_mut() {
         if settings.being_stored.as_ref().is_some_and(|names| names.contains(&service.name)) {
-            service.ingress.retain(|it| it.address.is_some_and(|address| settings.contains(address)));
+            service.ingress.retain(|it| {
+                it.address.is_some_and(|it| settings.contains(it) && !settings.infrastructure.contains(&it))
+            });
         }
     }
     let mut assigned = BTreeMap::new();

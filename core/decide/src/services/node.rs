@@ -8,12 +8,12 @@ use tartan_dataplane::services::Addresses;
 use tartan_model::{Cidr, Encryption, Family, Feature, IfName, InterfaceAddress, Names, Node, Protocol};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
-use tartan_services::NodeSettings;
+use tartan_services::{Infrastructure, NodeSettings};
 
 use crate::lower::AGENT_PORTS;
 use crate::networks::egress::{egress_rules, without};
 use crate::policy::failsafe::cluster_ports;
-use crate::{Choice, Scope, World};
+use crate::{Choice, Scope, World, bgp};
 
 /// The label with a node's zone ("Well-Known Labels, Annotations and Taints").
 pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
@@ -36,7 +36,7 @@ impl Shared {
     }
 }
 
-pub(super) fn settings(world: &World) -> NodeSettings {
+pub(crate) fn settings(world: &World) -> NodeSettings {
     let known = |(number, port): (u8, Option<u16>)| {
         Some((Protocol::ALL.into_iter().find(|it| it.number() == number)?, port?))
     };
@@ -50,8 +50,37 @@ pub(super) fn settings(world: &World) -> NodeSettings {
             .collect(),
         busy_ports: world.services.busy_ports.clone(),
         external_ip_ranges: world.services.settings.external_ip_ranges.clone(),
-        pools: world.objects.all::<IpPool>().filter_map(|pool| pool.spec.load_balancer_range()).collect(),
+        pools: world.objects.all::<IpPool>().filter_map(IpPool::for_load_balancers).collect(),
+        service_ranges: service_ranges(world),
+        infrastructure: infrastructure(world),
     }
+}
+
+/// Returns the addresses that Services must leave alone, as far as this node knows them.
+pub fn infrastructure(world: &World) -> Infrastructure {
+    let host = &world.services.host;
+    let pools: Vec<Cidr> =
+        world.objects.all::<IpPool>().filter_map(|it| it.spec.load_balancer_range()).collect();
+    let mut found = Infrastructure {
+        store: world.local.store_servers().clone(),
+        routers: host.gateways.iter().copied().chain(bgp::bgp_routers(world)).collect(),
+        ..Infrastructure::default()
+    };
+    let own = world.local.node();
+    let nodes = || world.peers.iter().chain(&own);
+    let public = nodes().flat_map(|node| &node.public_addresses).copied().map(InterfaceAddress::host);
+    for address in
+        nodes().flat_map(|node| &node.addresses).chain(host.links.values().flatten()).copied().chain(public)
+    {
+        found.routers.remove(&address.address());
+        if address.network().size() > 2 {
+            found.subnets.insert(address.network());
+        }
+        if pools.iter().any(|pool| pool.contains(address.address())) {
+            found.nodes.insert(address.address());
+        }
+    }
+    found
 }
 
 /// Returns the ranges of cluster addresses. Kubernetes reveals them from release 1.33 on.
@@ -84,7 +113,19 @@ pub(super) fn shared(world: &World) -> Shared {
     let pod_ranges = egress_rules(world).unwrap_or_default().pods;
     // A range that overlaps this node's subnets must not cut the node off from its neighbors.
     let subnets = world.local.uplink_addresses().map(InterfaceAddress::network);
-    let in_use: Vec<Cidr> = subnets.chain(pod_ranges.iter().copied()).collect();
+    let mut in_use: Vec<Cidr> = subnets.chain(pod_ranges.iter().copied()).collect();
+    let NodeSettings { infrastructure, service_ranges: ranges, .. } = world.services.proxy.settings();
+    for server in &infrastructure.store {
+        // The API server's own Service has the first address of a range, and a resolver may be a Service.
+        let address = server.ip();
+        let is_service = |range: &Cidr| {
+            range.nth(1) == Some(address) || range.contains(address) && infrastructure.is_resolver(address)
+        };
+        if !ranges.iter().any(is_service) {
+            in_use.push(Cidr::host(address));
+        }
+    }
+    in_use.extend(infrastructure.routers.iter().copied().map(Cidr::host));
     // Outside Kubernetes, nobody may have chosen the ranges, so the host may reach other machines in them.
     let claimed = if world.workloads.reports_own_pods() {
         service_ranges(world)

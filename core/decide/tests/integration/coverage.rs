@@ -32,7 +32,7 @@ classify! {
         CooldownEnded, Waiting, Reserving, StoresLoans, LendsAddresses, Lend, LoanEnded, Borrowed, Attach,
         Added, Described, Unhealthy, Role, HostPorts, MovedIntoContainer, Detach, InterfaceDown;
     services:
-        Settings, Service, Slice, Listed, BusyPorts, SilentPeers, Draining, Loaded;
+        Settings, Service, Slice, Listed, BusyPorts, SilentPeers, Draining, Loaded, OtherProxy, HostLinks, Uncontested;
     exempt:
         // Only a starting agent applies these. `restart_from_journal_gives_same_decisions` derives them from records.
         LastUplink, Bridge, Epoch, RestoredRelease, RestoredEndpoint,

@@ -144,11 +144,21 @@ fn setting_updates() -> impl Strategy<Value = Update> {
         let settings = ServiceSettings {
             node_port_ranges: ranges("127.0.0.0/8"),
             external_ip_ranges: ranges("198.51.100.0/24"),
+            arp_rate_limit: None,
         };
+        let mut host = tartan_model::HostLinks::default();
+        if is_set {
+            host.links.insert("eth1".parse().unwrap(), vec!["172.30.9.2/24".parse().unwrap()]);
+            host.gateways.insert([192, 0, 2, 9].into());
+        }
+        let uncontested = (0..10).filter(|_| is_set).map(|last| [172, 30, 9, last].into()).collect();
         let object = |object: Object| Update::Object(object.key(), is_set.then(|| Arc::new(object)));
         prop::sample::select(vec![
             Update::ServiceRanges(ranges("10.96.0.0/16").unwrap_or_default()),
             Update::Services(ServiceUpdate::Settings(settings)),
+            Update::Services(ServiceUpdate::HostLinks(host)),
+            Update::Services(ServiceUpdate::Uncontested(uncontested)),
+            Update::Services(ServiceUpdate::OtherProxy(is_set)),
             Update::Services(ServiceUpdate::Draining(is_set)),
             Update::Services(ServiceUpdate::Loaded(is_set)),
             object(calico("IPPool", "balancers", "cidr: 172.30.9.0/24, allowedUses: [LoadBalancer]")),

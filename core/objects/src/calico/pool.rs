@@ -1,7 +1,7 @@
 //! IPPool: an address range for pods, with its encapsulation and NAT settings.
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{Cidr, Path, Pool, PoolAccess, PoolError};
+use tartan_model::{Cidr, IfName, Path, Pool, PoolAccess, PoolError};
 
 use super::check::{Checked, Mistake, Treatment, UnsupportedKey};
 use super::{ObjectSelector, Resource};
@@ -136,7 +136,37 @@ impl IpPoolSpec {
     }
 }
 
+/// An IPPool for load balancers, with the annotations that decide where its addresses are announced.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LoadBalancerPool {
+    pub range: Cidr,
+    /// The interfaces for ARP and NDP. With `None`, the subnets decide.
+    pub interfaces: Option<Vec<IfName>>,
+    /// The announcing nodes. `None` selects all.
+    pub nodes: Option<ObjectSelector>,
+}
+
 impl IpPool {
+    /// Returns the pool if LoadBalancer Services can get addresses from it.
+    pub fn for_load_balancers(&self) -> Option<LoadBalancerPool> {
+        self.with_announcement(self.spec.load_balancer_range()?).ok()
+    }
+
+    fn with_announcement(&self, range: Cidr) -> Result<LoadBalancerPool, String> {
+        let annotations = &self.metadata.annotations;
+        let mut pool = LoadBalancerPool { range, interfaces: None, nodes: None };
+        if let Some(list) = &annotations.announce_on {
+            let names = list.split(',').map(str::trim).filter(|name| *name != "none");
+            let names: Result<Vec<IfName>, _> = names.map(str::parse).collect();
+            pool.interfaces = Some(names.map_err(|error| format!("tartan.dev/announce-on: {error}"))?);
+        }
+        if let Some(selector) = &annotations.announce_from {
+            pool.nodes =
+                Some(selector.parse().map_err(|error| format!("tartan.dev/announce-from: {error}"))?);
+        }
+        Ok(pool)
+    }
+
     /// Returns the reason why `tartan apply` would reject this pool, if any. A store may still contain such a pool.
     pub fn rejection_reason(&self) -> Option<String> {
         self.mistake_in_file().map(|(_, reason)| reason)
@@ -178,6 +208,9 @@ impl Checked for IpPool {
         let Some(cidr) = spec.cidr else {
             return Some(("name", "the pool has no address range: set cidr".into()));
         };
+        if let Err(reason) = self.with_announcement(cidr) {
+            return Some(("annotations", reason));
+        }
         let has_tunnel = |mode: Option<TunnelMode>| mode.is_some_and(|mode| mode != TunnelMode::Never);
         if has_tunnel(spec.vxlan_mode) && has_tunnel(spec.ipip_mode) {
             return Some(("ipipMode", "set either vxlanMode or ipipMode, not both".into()));

@@ -106,6 +106,7 @@ newer_settings! {
     wireguard_fallback: bool = Feature::WireGuard,
     missing_policy_types: MissingPolicyTypes = Feature::MissingPolicyTypes,
     lookup_renewal: bool = Feature::LookupRenewal,
+    announce_on_all_interfaces: bool = Feature::ExtendedLoadBalancers,
 }
 
 /// Returns the paths for agents that lack WireGuard. With encryption, every agent can use the sleeve.

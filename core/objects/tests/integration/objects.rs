@@ -22,7 +22,7 @@ fn refused_spec(spec: &str) -> String {
 
 #[test]
 fn unknown_and_duplicate_keys_are_rejected() {
-    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, authentication, wireguardFallback, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds, lookupRenewal, missingPolicyTypes");
+    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, authentication, wireguardFallback, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds, lookupRenewal, announceOnAllInterfaces, missingPolicyTypes");
     assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of vni, port, driver");
     assert_snapshot!(refused_spec("  preset: flannel\n  preset: flannel"), @"net.yaml:6:3: duplicate mapping key: preset");
 }
@@ -167,6 +167,7 @@ spec:
                 trusted_resolvers: None,
                 lookup_grace_seconds: None,
                 lookup_renewal: None,
+                announce_on_all_interfaces: None,
                 authentication: None,
                 wireguard_fallback: None,
             },
@@ -384,6 +385,7 @@ fn any_spec() -> impl Strategy<Value = Spec> {
             trusted_resolvers: None,
             lookup_grace_seconds: None,
             lookup_renewal: None,
+            announce_on_all_interfaces: None,
             authentication: None,
             wireguard_fallback: None,
         }

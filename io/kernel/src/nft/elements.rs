@@ -187,6 +187,24 @@ pub(super) fn parse_list(body: &[u8]) -> Option<(&str, impl Iterator<Item = &[u8
     Some((set, wire::attributes(list).map(|(_, element)| element)))
 }
 
+/// Reads and decodes all elements of a set.
+pub(crate) fn read(
+    nft: &mut Nftables,
+    table: TableId,
+    set: &'static Set,
+) -> Result<Vec<Element>, KernelError> {
+    dump(nft, table, set, |bytes| decode(table, set, bytes))
+}
+
+/// Reads a set of addresses.
+pub(crate) fn addresses(
+    nft: &mut Nftables,
+    table: TableId,
+    set: &Set,
+) -> Result<Vec<std::net::IpAddr>, KernelError> {
+    dump(nft, table, set, |bytes| address(&RawElement::decode(set, bytes)?.key))
+}
+
 /// Reads all elements of a set from the kernel, and parses each with `read`.
 pub(super) fn dump<T>(
     nft: &mut Nftables,

@@ -685,6 +685,7 @@ fn source_of(field: Field) -> FieldSource {
         Field::Destination(Family::Ipv6) => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16),
         Field::ArpSenderMac => payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 6),
         Field::ArpSenderIpv4 => payload(NFT_PAYLOAD_NETWORK_HEADER, 14, 4),
+        Field::ArpTargetMac => payload(NFT_PAYLOAD_NETWORK_HEADER, 18, 6),
         Field::ArpTargetIpv4 => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 4),
         Field::SourcePort => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2),
         Field::DestinationPort => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2),

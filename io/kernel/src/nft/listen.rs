@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::Socket;
 use tartan_dataplane::nftables::{TableFamily, TableId};
+use tartan_dataplane::services::eviction;
 use tartan_dataplane::{Notice, Row};
 
 use super::socket::{self, table_of};
@@ -103,7 +104,7 @@ fn handle_message(
     if kind != NFT_MSG_NEWGEN && family == TableFamily::Inet && policy::is_policy_table(body) {
         changes.policy_stale |= message.port() != policy_port;
     }
-    if kind == NFT_MSG_NEWGEN || !is_in_ruleset(body) {
+    if kind == NFT_MSG_NEWGEN || !is_in_ruleset(body) || table_of(body) == Some(eviction::TABLE_NAME) {
         return;
     }
     if !matches!(kind, NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM) {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use tartan_dataplane::nftables::{Chain, Set, Table, TableFamily, TableId};
+use tartan_dataplane::services::eviction;
 use tartan_dataplane::{Element, Notice, Row, Step, StepError};
 
 use super::elements;
@@ -125,9 +126,9 @@ impl Tables {
     pub(super) fn existing(&mut self) -> Result<Vec<(TableFamily, String)>, KernelError> {
         let mut all = Vec::new();
         for family in TableFamily::ALL {
-            let names =
-                self.writer.nft.tables(family)?.into_iter().filter(|name| TableId::is_in_ruleset(name));
-            all.extend(names.map(|name| (family, name)));
+            let mut names = self.writer.nft.tables(family)?;
+            names.retain(|name| TableId::is_in_ruleset(name) && name != eviction::TABLE_NAME);
+            all.extend(names.into_iter().map(|name| (family, name)));
         }
         Ok(all)
     }
@@ -363,7 +364,7 @@ fn read_elements<'a>(
     let mut all = Vec::new();
     for table in tables {
         for set in table.sets.iter().filter(|set| !set.data.is_dynamic()) {
-            all.extend(elements::dump(nft, table.id, set, |bytes| elements::decode(table.id, set, bytes))?);
+            all.extend(elements::read(nft, table.id, set)?);
         }
     }
     Ok(all)

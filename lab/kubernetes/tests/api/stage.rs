@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tartan_kubernetes::{Agents, Cache, Release, Setup};
 use tartan_netlab::matrix::{self, Protocol, Question};
-use tartan_scenarios::{inside, lock, wait_until};
+use tartan_scenarios::{Lab, inside, lock, wait_until};
 
 /// Timeout for the reply to one datagram, and (below) the number of attempts. On a busy machine a single reply may be late.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(50);
@@ -65,4 +65,17 @@ pub(crate) fn answers(from: &Path, to: IpAddr) -> bool {
         let is_answered = |_| socket.send(b"?").is_ok() && socket.recv(&mut [0; 512]).is_ok();
         (0..MAX_ATTEMPTS).any(is_answered)
     })
+}
+
+/// Waits until a node reports a condition. Returns whether the node is healthy, and the condition's messages.
+#[track_caller]
+pub(crate) fn wait_for_condition(lab: &Lab, node: &str, code: &str) -> (bool, String) {
+    let mut found = (false, String::new());
+    wait_until(&format!("{node} reports {code}"), SYNC_TIMEOUT, || {
+        let status = lab.verb(node, &["status", "-o", "json"]).json();
+        let conditions = status["conditions"].as_array().unwrap().iter().filter(|it| it["code"] == code);
+        found = (status["healthy"] == true, conditions.filter_map(|it| it["message"].as_str()).collect());
+        !found.1.is_empty()
+    });
+    found
 }

@@ -5,9 +5,11 @@ use std::path::Path;
 
 use serde_json::json;
 use tartan_kubernetes::{NAMESPACE, Options, run};
+use tartan_scenarios::calls::Load;
+use tartan_scenarios::wait_until;
 
 use crate::common::apps::run_applications;
-use crate::common::{Shared, ask};
+use crate::common::{Shared, WAIT_TIMEOUT, ask};
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
 /// The default values of an earlier chart version, which had no settings for directories and ports, and always set a preset.
@@ -91,4 +93,57 @@ fn a_held_change_fails_the_upgrade_and_a_rollback_restores_the_settings() {
     assert!(cluster.condition("n1", "ManifestOmitsSettings").1.contains(r#"{"mtu":null}"#));
     helm(&cluster, &["rollback", "tartan", "1"]);
     assert_eq!(cluster.network(), first);
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn no_upgrade_or_rollback_stops_services_without_kube_proxy() {
+    let Some(cluster) = cluster_with_image() else { return };
+    let upgrade = |services: bool| {
+        let setting = format!("--set=network.services={services}");
+        run(&mut cluster.control().helm(&[
+            "upgrade",
+            "tartan",
+            CHART,
+            "--set=network.preset=canal",
+            &setting,
+        ]))
+    };
+    helm(&cluster, &["install", "tartan", CHART, "--set=network.preset=canal"]);
+    upgrade(true).unwrap();
+    cluster.wait_for_network().unwrap();
+    cluster.select_kube_proxy_nodes(&json!({"kube-proxy": "on"}));
+    cluster.all_nodes().iter().for_each(|node| drop(cluster.condition(node.name(), "KubeProxyRulesLeft")));
+    cluster.ok(&["tartan", "remove-kube-proxy-rules"]);
+    let pods = cluster.namespace("steady");
+    let [client, server] = <[_; 2]>::try_from(pods.pods(&["client@n1", "server@n2"])).unwrap();
+    server.answer().unwrap();
+    let address = pods
+        .ok(&["expose", "pod", "server", "--port=80", "--output=jsonpath={.spec.clusterIP}"])
+        .trim()
+        .parse()
+        .unwrap();
+    let answers = || ask(&client.netns, address, 80).is_some();
+    wait_until("the Service answers", WAIT_TIMEOUT, answers);
+
+    let load = Load::start(&client.netns, (address, 80).into());
+    let assert_held = |outcome: anyhow::Result<String>| {
+        outcome.unwrap_err();
+        cluster.wait_for_network().unwrap();
+        assert!(cluster.condition("n1", "ChangeHeld").1.contains("kube-proxy"));
+    };
+    assert_held(upgrade(false));
+    upgrade(true).unwrap();
+    assert_held(run(&mut cluster.control().helm(&["rollback", "tartan", "1"])));
+    helm(&cluster, &["rollback", "tartan", "2"]);
+    cluster.wait_until_healthy_cluster();
+    println!("{} requests during the upgrades and rollbacks", Load::assert_none_failed([load]));
+
+    // If the user insists, Services stop, but Helm can still restore them.
+    assert_held(upgrade(false));
+    let generation = cluster.json(&["get", "clusternetwork", "default"])["metadata"]["generation"].take();
+    cluster.ok(&["annotate", "clusternetwork", "default", &format!("tartan.dev/confirm={generation}")]);
+    wait_until("the Service stops", WAIT_TIMEOUT, || !answers());
+    upgrade(true).unwrap();
+    wait_until("the Service answers again", WAIT_TIMEOUT, answers);
 }

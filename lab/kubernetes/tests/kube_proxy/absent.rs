@@ -107,6 +107,17 @@ fn canal_needs_no_kube_proxy() {
     println!("{} requests during a rolling update", Load::assert_none_failed(loads));
     cluster.wait_until_healthy_cluster();
     assert!(cluster.ok(&["tartan", "services", "-n", "life"]).contains("3/3"));
+    check_missing_permission_is_reported(&cluster);
+}
+
+fn check_missing_permission_is_reported(cluster: &Shared) {
+    let spec = json!({"cidr": "172.30.100.0/24", "allowedUses": ["LoadBalancer"]});
+    let pool = json!({"apiVersion": "projectcalico.org/v3", "kind": "IPPool", "metadata": {"name": "lan"}, "spec": spec});
+    cluster.apply(&pool.to_string()).unwrap();
+    apply(cluster, "Service", "pending", &json!({"type": "LoadBalancer", "ports": [{"port": 80}]}));
+    wait_until("an Event names the missing setting", WAIT_TIMEOUT, || {
+        cluster.ok(&["describe", "service", "pending", "--namespace=life"]).contains("loadBalancers=true")
+    });
 }
 
 fn check(preset: &str) {

@@ -45,6 +45,7 @@ pages! {
     mesh: "docs/guides/mesh.md" => in_lab,
     moving_from_calico: "docs/guides/moving-from-calico.md" => in_lab,
     moving_from_flannel: "docs/guides/moving-from-flannel.md" => in_lab,
+    moving_from_metallb: "docs/guides/moving-from-metallb.md" => in_lab,
     network_policy: "docs/guides/network-policy.md" => in_lab,
     paths: "docs/guides/paths.md" => in_lab,
     pools_and_networks: "docs/guides/pools-and-networks.md" => in_lab,

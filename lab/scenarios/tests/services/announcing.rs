@@ -17,7 +17,7 @@ use crate::testbed::{
     wait_for_pods,
 };
 
-fn with_load_balancer(options: &str) -> (Lab, Vec<SocketAddr>) {
+pub(crate) fn with_load_balancer(options: &str) -> (Lab, Vec<SocketAddr>) {
     let lab = up(options);
     add_pools(&lab, ON_LINK);
     let targets = add_web(&lab, &json!({"type": "LoadBalancer"})).external;
@@ -25,8 +25,8 @@ fn with_load_balancer(options: &str) -> (Lab, Vec<SocketAddr>) {
     (lab, targets)
 }
 
-/// Returns the nodes whose kernel answers ARP or NDP requests for `address`.
-fn holders(lab: &Lab, address: IpAddr) -> Vec<&'static str> {
+/// Returns the nodes whose kernel has a proxy entry for `address`.
+pub(crate) fn holders(lab: &Lab, address: IpAddr) -> Vec<&'static str> {
     let has_entry = |node: &&str| {
         let entries =
             run_command(Command::new("ip").args(["-n", &lab.netns_name(node), "neigh", "show", "proxy"]));
@@ -35,7 +35,7 @@ fn holders(lab: &Lab, address: IpAddr) -> Vec<&'static str> {
     NODES.into_iter().filter(has_entry).collect()
 }
 
-fn answers(lab: &Lab, target: SocketAddr) -> bool {
+pub(crate) fn answers(lab: &Lab, target: SocketAddr) -> bool {
     inside(&lab.netns("wire"), || call(Tcp, target, Duration::from_millis(50)).pod().is_some())
 }
 
@@ -73,7 +73,7 @@ fn an_address_moves_when_its_nodes_cable_is_pulled() {
 }
 
 /// Runs `action` while a client on the nodes' link sends datagrams and connects to `targets`. Asserts that nothing is lost.
-fn without_loss(lab: &Lab, targets: &[SocketAddr], action: impl FnOnce()) {
+pub(crate) fn without_loss(lab: &Lab, targets: &[SocketAddr], action: impl FnOnce()) {
     const INTERVAL: Duration = Duration::from_millis(5);
     let wire = lab.netns("wire");
     let probes: Vec<Probe> =
@@ -190,7 +190,7 @@ fn status_warns_if_nobody_or_two_hosts_answer() {
 }
 
 /// BIRD configuration of the nodes' gateway. The gateway routes each prefix to all nodes that announce it (ECMP).
-const ROUTER: &str = "router id 192.0.2.1; protocol device {}
+pub(crate) const ROUTER: &str = "router id 192.0.2.1; protocol device {}
     protocol kernel { ipv4 { export all; }; merge paths; }
     protocol kernel { ipv6 { export all; }; merge paths; }
     template bgp nodes { local as 65000; passive on; error wait time 1, 2; }
@@ -229,7 +229,7 @@ fn an_overlay_announces_other_addresses_by_bgp() {
     let targets = add_web(&lab, &json!({"type": "LoadBalancer"})).external;
     assert!(wait_for_condition(&lab, "n3", "LoadBalancerNotAnswered").contains("BGPPeer"));
     for (target, code, expected) in [
-        (targets[0].to_string(), 0, "no node announces"),
+        (targets[0].to_string(), 0, "cannot announce"),
         (format!("{}:81", targets[0].ip()), 1, "it has no tcp port 81"),
         ("203.0.113.200:80".into(), 1, "no Service has 203.0.113.200"),
     ] {
@@ -252,7 +252,7 @@ fn an_overlay_announces_other_addresses_by_bgp() {
                 run.stdout + &run.stderr
             };
             assert!(explain("2001:db8:ffff::2", 1).contains("none of its BGP routers accepts IPv6"));
-            assert!(!explain("192.0.2.2", 0).contains("no node announces"));
+            assert!(!explain("192.0.2.2", 0).contains("announce"));
             for (name, family, announcers) in [("only4", "IPv4", json!(NODES)), ("only6", "IPv6", json!([]))]
             {
                 let spec = json!({"type": "LoadBalancer", "ipFamilies": [family], "selector": {"app": "web"}, "ports": [{"port": 80}]});

@@ -55,6 +55,12 @@ fn udp_flows_follow_their_endpoints() {
     lab.lab(&["pod", "delete", "web1"]).ok();
     lab.lab(&["fault", "clear"]).ok();
     all_reach(Some("web3"));
+
+    // That also applies to a whole Service.
+    lab.lab(&["fault", "add", "kill", "n3"]).ok();
+    lab.verb("n1", &["delete", "service", "web"]).ok();
+    lab.lab(&["fault", "clear"]).ok();
+    all_reach(None);
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn load_balancer_addresses_stay_with_their_services() {
     apply(&lab, &pool("172.30.255.254/32").to_string());
     assert_eq!(addresses(), before);
     assert!(wait_for_condition(&lab, "n2", "ServiceNotServed").contains("in no IPPool"));
-    // Applying `s2` again gives it the pool's only address, which the nodes' gateway already uses.
+    // Applying `s2` again releases its address. The pool has only the gateway's address, which no Service gets.
     apply(&lab, &service("s2"));
-    assert!(wait_for_condition(&lab, "n2", "LoadBalancerNotAnswered").contains("the host 02:"));
+    assert_eq!(addresses(), [json!([]), before[1].clone()]);
 }

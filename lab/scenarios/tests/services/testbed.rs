@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tartan_scenarios::calls::pods_at;
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::{Lab, holds_within, wait_until};
+use tartan_scenarios::{Lab, Run, holds_within, run_command, wait_until};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -118,7 +119,40 @@ pub(crate) fn relabel(lab: &Lab, pod: &str, app: &str) {
 
 /// Sets a node's port on the lab's switch up or down, which simulates plugging or pulling its cable.
 pub(crate) fn set_cable(lab: &Lab, node: &str, is_plugged: bool) {
-    let port = format!("port{}", node[1..].parse::<u8>().unwrap() - 1);
-    let words = ["-n", &lab.netns_name("wire"), "link", "set", &port, if is_plugged { "up" } else { "down" }];
-    tartan_scenarios::run_command(std::process::Command::new("ip").args(words)).ok();
+    shell(lab, "wire", &format!("ip link set {} {}", port_of(node), if is_plugged { "up" } else { "down" }));
+}
+
+/// Returns the name of a node's port on the lab's switch.
+pub(crate) fn port_of(node: &str) -> String {
+    format!("port{}", node[1..].parse::<u8>().unwrap() - 1)
+}
+
+/// Runs a script in one of the lab's network namespaces, and returns its output.
+#[track_caller]
+pub(crate) fn shell(lab: &Lab, place: &str, script: &str) -> String {
+    run_command(Command::new("ip").args(["netns", "exec", &lab.netns_name(place), "sh", "-ec", script]))
+        .ok()
+        .stdout
+}
+
+pub(crate) fn mac_of(lab: &Lab, node: &str) -> String {
+    shell(lab, node, "cat /sys/class/net/eth0/address").trim().into()
+}
+
+/// Returns a Service of type LoadBalancer that leads from one port to the pods with `app=web`.
+pub(crate) fn load_balancer(name: &str, port: u16, annotations: &Value) -> String {
+    let spec = json!({"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": port, "targetPort": PORT}]});
+    let metadata = json!({"name": name, "annotations": annotations});
+    json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string()
+}
+
+pub(crate) fn external_addresses(lab: &Lab, name: &str) -> Vec<IpAddr> {
+    serde_json::from_value(row(lab, "n1", name)["external_addresses"].take()).unwrap()
+}
+
+/// Runs a command whose last argument is a file with this text.
+pub(crate) fn with_file(lab: &Lab, words: &[&str], text: &str) -> Run {
+    let file = lab.file("n1", "input.yaml");
+    std::fs::write(&file, text).unwrap();
+    lab.verb("n1", &[words, &[file.to_str().unwrap()]].concat())
 }

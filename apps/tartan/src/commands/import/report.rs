@@ -66,6 +66,9 @@ impl fmt::Display for Report {
                 writeln!(f, "{word}: {line}")?;
             }
         }
+        if self.ports.is_empty() {
+            return Ok(());
+        }
         write!(f, "ports to open between nodes: {}", self.ports.join(", "))
     }
 }

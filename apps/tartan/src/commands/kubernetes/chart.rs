@@ -54,6 +54,8 @@ fn values_schema() -> Value {
             "wireguardPort": port,
             "admissionPolicy": {"type": ["boolean", "null"]},
             "loadBalancers": {"type": "boolean"},
+            "arpRateLimit": {"type": ["integer", "null"], "minimum": 1, "maximum": 65_535},
+            "installerTtlSeconds": {"type": "integer", "minimum": -1},
             "resources": {"type": "object"},
             "tolerations": {"type": "array", "items": {"type": "object"}},
             "network": network,

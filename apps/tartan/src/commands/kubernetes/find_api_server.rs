@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::Value;
-use tartan_api::api_servers::OF_KUBELET;
+use tartan_api::api_servers::{OF_KUBELET, SAVED};
 
 use crate::output::say;
 
@@ -18,12 +18,21 @@ pub(crate) struct FindApiServer {
     /// The directory with the kubelet's kubeconfig
     #[arg(value_name = "DIR")]
     folder: PathBuf,
-    /// The agent's state directory
+    /// A state directory from which to copy the addresses that an agent has saved
+    #[arg(long, value_name = "DIR", env = "TARTAN_AGENT_STATE_DIR")]
+    copy_from: Option<PathBuf>,
+    /// The directory to write to
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tartan")]
     state_dir: PathBuf,
 }
 
 pub(crate) fn find_api_server(args: &FindApiServer) -> Result<()> {
+    if let Some(folder) = &args.copy_from
+        && let Ok(saved) = std::fs::read(folder.join(SAVED))
+    {
+        tartan_files::replace(&args.state_dir.join(SAVED), &saved, 0o644)
+            .context("cannot copy the agent's addresses")?;
+    }
     let found = FILES.iter().find_map(|name| address(&std::fs::read_to_string(args.folder.join(name)).ok()?));
     let Some(address) = found else {
         say(format_args!(

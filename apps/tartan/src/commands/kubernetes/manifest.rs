@@ -39,7 +39,7 @@ Examples:
   # only in clusters where Calico was never installed
   tartan manifest --calico-crds | kubectl create -f -
 
---set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, secrets, admissionPolicy, loadBalancers, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, wireguardPort, resources and tolerations. On Kubernetes 1.30 or later, set admissionPolicy=true, which limits each agent to its own node. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
+--set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, arpRateLimit, installerTtlSeconds, secrets, admissionPolicy, loadBalancers, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, wireguardPort, resources and tolerations. On Kubernetes 1.30 or later, set admissionPolicy=true, which limits each agent to its own node. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
 pub(crate) struct Manifest {
     /// The network's preset: flannel; canal, which adds network policy; calico, with BGP routing; or weave,
     /// one encrypted Ethernet segment [default: flannel in a new cluster]
@@ -131,6 +131,24 @@ mod tests {
         assert_eq!(mounts.last().unwrap()["mountPath"], "/etc/tartan/secrets/bgp");
         let volume = pod["volumes"].as_array().unwrap().last().unwrap();
         assert_eq!(volume["secret"], json!({"secretName": "bgp", "defaultMode": 0o400, "optional": true}));
+    }
+
+    #[test]
+    fn the_finished_installer_can_stay_for_gitops_tools() {
+        let ttl = |words: &[&str]| {
+            let mut job =
+                objects(&manifest_of(words).unwrap()).into_iter().find(|it| it["kind"] == "Job").unwrap();
+            job["spec"]["ttlSecondsAfterFinished"].take()
+        };
+        assert_eq!(ttl(&[]), 0);
+        assert_eq!(ttl(&["installerTtlSeconds=60"]), 60);
+        assert_eq!(ttl(&["installerTtlSeconds=-1"]), Value::Null);
+    }
+
+    #[test]
+    fn the_arp_rate_limit_reaches_the_agent() {
+        let pod = pod_of(&["arpRateLimit=10"]);
+        assert_eq!(variable(&pod["spec"]["containers"][0], "TARTAN_ARP_RATE_LIMIT"), Some("10"));
     }
 
     fn variable<'a>(container: &'a Value, name: &str) -> Option<&'a str> {

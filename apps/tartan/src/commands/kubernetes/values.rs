@@ -54,6 +54,8 @@ struct Values {
     wireguard_port: Port,
     admission_policy: Option<bool>,
     load_balancers: bool,
+    arp_rate_limit: Option<i64>,
+    installer_ttl_seconds: i32,
     resources: Resources,
     tolerations: Vec<Toleration>,
     network: Spec,
@@ -159,6 +161,12 @@ impl Values {
         }
         if !self.kubelet_config_dir.starts_with('/') {
             return Err(("kubeletConfigDir", "write an absolute path".into()));
+        }
+        if self.arp_rate_limit.is_some_and(|limit| !(1..=65_535).contains(&limit)) {
+            return Err(("arpRateLimit", "write a number from 1 to 65535".into()));
+        }
+        if self.installer_ttl_seconds < -1 {
+            return Err(("installerTtlSeconds", "write a number of seconds, or -1 to keep the Job".into()));
         }
         let host = &self.api_server_host;
         if !host.is_empty() && host.parse::<Name>().is_err() && host.parse::<std::net::IpAddr>().is_err() {

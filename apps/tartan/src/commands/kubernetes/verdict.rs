@@ -17,6 +17,8 @@ const PASSWORD: &str = "/etc/tartan/secrets/encryption/password";
 /// How long to wait for the agents to accept or reject the network. Kubelets take up to two minutes to deliver a new Secret to
 /// running pods.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long agents may take to notice a kube-proxy that has just started.
+const PROXY_DETECTION_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns true if the Secret `encryption` has a password.
@@ -45,7 +47,8 @@ pub(super) fn wait(api: &ApiServer) -> Result<&'static str> {
             Some(verdict) => {
                 let message = text(verdict, "/message").unwrap_or_default();
                 let is_password_coming = message.contains("password") && has_password();
-                if is_late || !is_password_coming {
+                let may_find_proxy = message.contains("kube-proxy") && start.elapsed() < PROXY_DETECTION_TIME;
+                if is_late || !(is_password_coming || may_find_proxy) {
                     bail!("the agents do not accept the ClusterNetwork: {message}");
                 }
             }

@@ -301,6 +301,10 @@ impl ClusterBackend for KubeCluster {
         self.write(Write::Health(health));
     }
 
+    fn set_infrastructure(&self, addresses: tartan_services::Infrastructure) {
+        self.reader.lock().set_infrastructure(addresses);
+    }
+
     fn publish_verdict(&self, verdict: Verdict) {
         if self.reader.lock().is_reporter_for(&verdict.uid) {
             self.write(Write::Notice(Notice::Verdict(Box::new(verdict))));

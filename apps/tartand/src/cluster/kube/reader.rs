@@ -333,11 +333,20 @@ impl Reader {
             Event::Synced if part == NODE && self.node.is_none() => self.report_missing_node(),
             Event::Synced => self.end_list(part),
         }
+        self.flush_load_balancers();
+        self.connection.is_open()
+    }
+
+    pub(super) fn set_infrastructure(&mut self, addresses: tartan_services::Infrastructure) {
+        self.load_balancers.take_infrastructure(addresses);
+        self.flush_load_balancers();
+    }
+
+    fn flush_load_balancers(&mut self) {
         if self.is_synced && self.pending.is_empty() {
             let start = self.load_balancers.flush(&self.name, self.nodes.count(), &self.connection);
             start.into_iter().for_each(|start| self.write(Write::Follow(start)));
         }
-        self.connection.is_open()
     }
 
     fn take_parsed<T>(
@@ -713,7 +722,7 @@ impl Reader {
                     Some(Object::IpPool(pool)) => Some(pool.clone()),
                     _ => None,
                 };
-                self.report(ClusterEvent::ProposedPool(name, pool));
+                self.report(ClusterEvent::ProposedPool(name, pool.map(Box::new)));
             }
             (update, _) => self.update(update),
         }

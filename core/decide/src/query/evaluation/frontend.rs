@@ -114,6 +114,6 @@ pub(crate) fn deliver(
 /// Returns true if nothing announces a LoadBalancer address. In Kubernetes or with BGP, that may not need a pool.
 fn has_lost_its_pool(world: &World, address: IpAddr) -> bool {
     !world.workloads.reports_own_pods()
-        && !world.services.proxy().settings().pools.iter().any(|pool| pool.contains(address))
+        && world.services.proxy().settings().pool_of(address).is_none()
         && !world.peers.with_local(&world.local).any(|node| has_router(world, &node))
 }

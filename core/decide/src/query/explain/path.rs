@@ -139,7 +139,7 @@ fn path_problem(
 fn unused_load_balancer_address(world: &World, address: IpAddr) -> Option<String> {
     world.services.table()?;
     let proxy = world.services.proxy();
-    let pool = proxy.settings().pools.iter().find(|pool| pool.contains(address))?;
+    let pool = proxy.settings().pool_of(address)?.range;
     let mut used =
         proxy.catalog().services().flat_map(|it| it.load_balancer_addresses().chain(it.external_ips()));
     let is_unused = addresses::node_at(world, address).is_none() && !used.any(|it| it == address);

@@ -30,12 +30,14 @@ pub struct ServiceTargets {
 }
 
 /// Returns where this cluster's nodes send a connection, or `None` if it is not for a Service. `holders` returns the
-/// hosts that answer ARP or NDP requests for an address. `peers` are this node's BGP sessions.
+/// hosts that answer ARP or NDP requests for an address, and `problem` describes what is wrong with them.
+/// `peers` are this node's BGP sessions.
 pub fn service_targets(
     world: &World,
     query: &Explain,
     peers: &[PeerReport],
     holders: impl Fn(IpAddr) -> Option<Vec<String>>,
+    problem: impl Fn(IpAddr) -> Option<String>,
 ) -> Option<ServiceTargets> {
     world.services.table()?;
     let proxy = world.services.proxy();
@@ -60,7 +62,7 @@ pub fn service_targets(
     };
     if addresses::node_at(world, from).is_none() {
         let unannounced = unannounced_addresses(world).into_iter().find(|it| it.0 == to).map(|it| it.1);
-        found.doubt = unannounced.or_else(|| uncarried_address(world, to, peers));
+        found.doubt = unannounced.or_else(|| uncarried_address(world, to, peers)).or_else(|| problem(to));
     }
     let holder = holders(to).iter().flatten().find_map(|name| addresses::node_named(world, name));
     found.reason = match deliver(world, world, &flow, holder.map(|node| node.id)) {

@@ -16,7 +16,7 @@ use tracing::error;
 use super::{Assigner, Change, Settings};
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::writer::Follow;
-use tartan_services::Service;
+use tartan_services::{Infrastructure, Service};
 
 /// The inputs of the assigner thread. The thread starts when the first IPPool for load balancers appears.
 #[derive(Default)]
@@ -27,8 +27,10 @@ pub(crate) struct Feed {
     /// The names of the Services of type LoadBalancer.
     services: BTreeSet<String>,
     node_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
-    /// True if nodes or pools have changed since the nodes' addresses in `settings` were selected.
-    are_node_addresses_stale: bool,
+    /// The addresses of routers and of the store, once the agent has reported them.
+    infrastructure: Option<Infrastructure>,
+    /// True if these addresses, the nodes or the pools have changed since `settings` was updated.
+    is_infrastructure_stale: bool,
     changes: Option<Sender<Change>>,
 }
 
@@ -37,11 +39,9 @@ impl Feed {
         match update {
             Update::Object(key, object) => {
                 let name = key.name.name.to_string();
-                self.are_node_addresses_stale |= key.kind == ObjectKind::IpPool;
+                self.is_infrastructure_stale |= key.kind == ObjectKind::IpPool;
                 match (key.kind, object.as_deref()) {
-                    (_, Some(Object::IpPool(pool))) => {
-                        drop(self.settings.pools.insert(name, pool.spec.clone()))
-                    }
+                    (_, Some(Object::IpPool(pool))) => drop(self.settings.pools.insert(name, pool.clone())),
                     (ObjectKind::IpPool, _) => drop(self.settings.pools.remove(&name)),
                     (_, Some(Object::IpReservation(it))) => {
                         let ranges = it.spec.reserved_cidrs.iter().map(|ReservedRange(range)| *range);
@@ -62,11 +62,16 @@ impl Feed {
                     Some(_) => self.node_addresses.insert(*id, addresses.clone()),
                     None => self.node_addresses.remove(id),
                 };
-                self.are_node_addresses_stale |= old != Some(addresses);
+                self.is_infrastructure_stale |= old != Some(addresses);
             }
             Update::Namespace(..) if self.settings.selects_namespaces() => self.send(Change::Services),
             _ => {}
         }
+    }
+
+    pub(crate) fn take_infrastructure(&mut self, addresses: Infrastructure) {
+        self.infrastructure = Some(addresses);
+        self.is_infrastructure_stale = true;
     }
 
     /// Records the pools of a ClusterNetwork, which are empty if it was deleted.
@@ -86,9 +91,11 @@ impl Feed {
     /// Sends changed settings to the thread. Call it only after the initial sync, because incomplete settings could
     /// assign a reserved address. When the first pool appears, returns a function that starts the thread.
     pub(crate) fn flush(&mut self, node: &str, nodes: usize, connection: &Arc<Connection>) -> Option<Follow> {
-        if mem::take(&mut self.are_node_addresses_stale) {
-            let all = self.node_addresses.values().flatten().copied();
-            self.settings.node_addresses = all.filter(|address| self.settings.contains(*address)).collect();
+        let infrastructure = self.infrastructure.as_ref()?;
+        if mem::take(&mut self.is_infrastructure_stale) {
+            let all = self.node_addresses.values().flatten().copied().chain(infrastructure.addresses());
+            self.settings.resolvers = infrastructure.resolvers();
+            self.settings.infrastructure = all.filter(|address| self.settings.contains(*address)).collect();
         }
         let start = (self.changes.is_none() && self.settings.has_pools()).then(|| -> Follow {
             let (changes, received) = channel();

@@ -31,6 +31,8 @@ pub(super) use feed::Feed;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for which the thread sleeps while there is no pool.
 const IDLE: Duration = Duration::from_secs(3600);
+const PERMISSION_ADVICE: &str =
+    "if permissions are missing, apply the manifest or the chart with loadBalancers=true";
 
 /// A message to the assigner thread.
 enum Change {
@@ -142,6 +144,7 @@ impl Assigner {
             if !self.election.is_leader() {
                 return Ok(false);
             }
+            let mut messages: Vec<String> = assignment.problems.iter().map(ToString::to_string).collect();
             match self.write(&assignment) {
                 Ok(true) => {
                     let addresses = assignment.addresses.values().copied().collect();
@@ -149,11 +152,17 @@ impl Assigner {
                 }
                 Ok(false) => is_complete = false,
                 // An admission webhook may refuse one Service, which must not hold up the others.
-                Err(error) if error.refusal().is_some() => refusal = Some(error),
+                Err(error) if error.refusal().is_some() => {
+                    messages.push(format!(
+                        "cannot write the address: {}; {PERMISSION_ADVICE}",
+                        error_chain(&error)
+                    ));
+                    refusal = Some(error);
+                }
                 Err(error) => return Err(error),
             }
-            for problem in &assignment.problems {
-                let key = (assignment.service.uid.clone(), problem.to_string());
+            for message in messages {
+                let key = (assignment.service.uid.clone(), message);
                 if !self.reported.contains(&key) {
                     self.post_event(assignment.service, "NoLoadBalancerAddress", &key.1);
                 }
@@ -237,7 +246,7 @@ impl Assigner {
         let note = |reason: &String| ClusterNote {
             code: Code::LoadBalancerFailed,
             message: format!(
-                "cannot assign addresses to LoadBalancer Services: {reason}; if permissions are missing, apply the manifest or the chart with loadBalancers=true"
+                "cannot assign addresses to LoadBalancer Services: {reason}; {PERMISSION_ADVICE}"
             ),
         };
         let notes: Vec<ClusterNote> = failure.iter().map(note).collect();

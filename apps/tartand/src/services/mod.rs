@@ -48,7 +48,7 @@ pub(crate) struct Services {
     former_frontends: Vec<Frontend>,
     affinities: AffinityCleanup,
     announcer: Announcer,
-    /// The addresses that the store's backend was last told not to assign.
+    /// The protected addresses that were last sent to the store's backend.
     infrastructure: Option<Infrastructure>,
     health: HealthPorts,
     kube_proxy_runs: bool,

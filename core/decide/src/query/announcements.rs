@@ -47,7 +47,7 @@ pub fn link_addresses(world: &World, name: &ObjectName) -> Vec<LinkAddress> {
     all
 }
 
-/// Returns the ballot for an address. Its candidates include nodes on other links, which the election never hears from.
+/// Returns the ballot for an address. Its candidates include nodes on other links, which the election skips.
 fn ballot(world: &World, service: &Service, address: IpAddr, own: &Node) -> Ballot {
     let proxy = world.services.proxy();
     let candidates = accepting(world, service, address, world.peers.iter().chain([own]));

@@ -56,7 +56,7 @@ pub(crate) fn settings(world: &World) -> NodeSettings {
     }
 }
 
-/// Returns the addresses that Services must leave alone, as far as this node knows them.
+/// Returns the known addresses that Services must not take.
 pub fn infrastructure(world: &World) -> Infrastructure {
     let host = &world.services.host;
     let pools: Vec<Cidr> =

@@ -95,7 +95,7 @@ impl Claim {
     /// Returns the time after which this node may take the address from the claimant, or `None` if it may not.
     pub(super) fn grace(&self, ballot: &Ballot, cx: &Context<'_>) -> Option<Duration> {
         let own = ballot.fitness(cx.cluster.is_current);
-        // Only a node with current data can tell that another node is stale.
+        // Only a node with current data can determine that another node is stale.
         let is_excluded = |node: NodeId| own == Fitness::Fit && ballot.rank(node).is_none();
         let is_stale = own == Fitness::Fit && self.revision != Some(ballot.revision);
         let can_serve = own > Fitness::CutOff;

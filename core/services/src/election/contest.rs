@@ -434,7 +434,7 @@ impl Contest {
         {
             risk = claim.risk(cx);
         }
-        // A node that has not asked yet cannot tell whether a host answers.
+        // Before its first requests, this node does not know whether a host answers.
         let knows = self.is_foreign.is_some() || !self.ballot.has_candidates();
         Outcome {
             holders,

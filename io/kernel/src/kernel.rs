@@ -13,7 +13,7 @@ use tartan_dataplane::{
     Connection, DockerHost, FastPathSetup, ForeignChain, ForeignNat, KernelState, LinkKind, NetnsToken,
     Notice, PublishedPort, Route, Row, Sysctl, SysctlKey,
 };
-use tartan_model::{Family, IfName, Mac};
+use tartan_model::{Family, HostLinks, IfName, Mac};
 
 use crate::announce::Announcer;
 use crate::events::{EventDecoder, KernelEvents, Listener};
@@ -52,6 +52,7 @@ pub struct Kernel {
     pub(crate) netns: Option<OwnedFd>,
     /// The address from a `can-reach` uplink setting. A change of a route to this address may change the uplink.
     pub(crate) can_reach_target: Option<IpAddr>,
+    pub(crate) host_links: HostLinks,
     /// Whether the kernel supports IPv6. False if it was booted with `ipv6.disable=1`.
     pub(crate) ipv6: bool,
     pub(crate) announcer: Announcer,
@@ -139,6 +140,7 @@ impl Kernel {
             settings: Settings::default(),
             netns: None,
             can_reach_target: None,
+            host_links: HostLinks::default(),
             route_dependencies: RouteDependencies::default(),
             foreign_routes: Vec::new(),
             subscribed_sysctls: BTreeSet::new(),

@@ -41,6 +41,7 @@ impl Kernel {
         };
         let mut snapshot = NetworkSnapshot::read(&mut self.requests, &self.links)?;
         self.resolve_next_hops(&mut snapshot);
+        self.host_links = snapshot.host_links();
         if let Some(current) = current {
             snapshot.current.clone_from(&current.addresses);
         }
@@ -101,20 +102,10 @@ impl Kernel {
         }))
     }
 
-    /// Returns the host's Ethernet links, and the gateways of its default routes.
-    ///
-    /// # Errors
-    /// Fails if the kernel's state cannot be read.
-    pub fn host_links(&mut self) -> Result<HostLinks, KernelError> {
-        let snapshot = NetworkSnapshot::read(&mut self.requests, &self.links)?;
-        let mut links = BTreeMap::new();
-        for link in
-            snapshot.links.iter().filter(|it| it.index != LOOPBACK && it.mac.is_some() && it.master.is_none())
-        {
-            let addresses = snapshot.addresses.iter().filter(|it| it.link == link.index).map(|it| it.address);
-            links.insert(link.name.clone(), addresses.filter(|it| it.network().size() > 1).collect());
-        }
-        Ok(HostLinks { links, gateways: snapshot.gateways })
+    /// Returns the host's Ethernet links and default gateways, as the last call of [`Kernel::uplink`] read them.
+    #[must_use]
+    pub fn host_links(&self) -> &HostLinks {
+        &self.host_links
     }
 
     /// Returns the links that have one of these routers in a directly connected subnet.
@@ -387,6 +378,18 @@ impl NetworkSnapshot {
 
     fn is_current(&self, entry: &Candidate) -> bool {
         self.current.iter().any(|current| current.address() == entry.address.address())
+    }
+
+    fn host_links(&self) -> HostLinks {
+        let mut links = BTreeMap::new();
+        for link in &self.links {
+            if link.index == LOOPBACK || link.mac.is_none() || link.master.is_some() {
+                continue;
+            }
+            let addresses = self.addresses.iter().filter(|it| it.link == link.index).map(|it| it.address);
+            links.insert(link.name.clone(), addresses.filter(|it| it.network().size() > 1).collect());
+        }
+        HostLinks { links, gateways: self.gateways.clone() }
     }
 
     fn named(&self, name: &IfName, ours: &Links) -> Result<Selection, NoUplink> {

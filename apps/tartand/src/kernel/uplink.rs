@@ -20,7 +20,6 @@ pub struct UplinkConfig {
 
 /// Error messages for when the kernel cannot be read.
 const NO_UPLINK: &str = "cannot find the uplink interface";
-const NO_HOST_LINKS: &str = "cannot read the host's interfaces";
 const NO_ROUTER_LINKS: &str = "cannot find the interfaces that connect to BGP routers";
 
 impl<K: NodeKernel> KernelSync<K> {
@@ -41,22 +40,10 @@ impl<K: NodeKernel> KernelSync<K> {
                 self.view.rows.retry_underlay(now);
             }
         }
-        self.find_host_links(state, now);
-    }
-
-    fn find_host_links(&mut self, state: &mut NodeState, now: Instant) {
-        let Some(kernel) = self.kernel.real() else { return };
-        match kernel.host_links() {
-            Ok(links) => {
-                self.failures.remove(NO_HOST_LINKS);
-                if links != *state.world().services.host_links() {
-                    state.apply(Update::Services(ServiceUpdate::HostLinks(links)));
-                }
-            }
-            Err(error) => {
-                self.report_failure(NO_HOST_LINKS, &error, state);
-                self.view.rows.retry_underlay(now);
-            }
+        if let Some(kernel) = self.kernel.real()
+            && kernel.host_links() != state.world().services.host_links()
+        {
+            state.apply(Update::Services(ServiceUpdate::HostLinks(kernel.host_links().clone())));
         }
     }
 

@@ -91,6 +91,10 @@ fn help_examples_parse() {
 fn documented_objects_parse() {
     let mut count = 0;
     for block in blocks().iter().filter(|block| block.language == "yaml" && block.text.contains("kind:")) {
+        // These are input for `tartan import`, which the test of their guide runs.
+        if block.text.starts_with("apiVersion: metallb.io/") {
+            continue;
+        }
         let read = manifest::read(
             &block.place,
             &block.text,

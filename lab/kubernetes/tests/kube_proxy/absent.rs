@@ -111,6 +111,8 @@ fn canal_needs_no_kube_proxy() {
 }
 
 fn check_missing_permission_is_reported(cluster: &Shared) {
+    cluster.apply(include_str!("../../../../deploy/calico-crds.yaml")).unwrap();
+    cluster.ok(&["wait", "--for=condition=Established", "crd/ippools.projectcalico.org"]);
     let spec = json!({"cidr": "172.30.100.0/24", "allowedUses": ["LoadBalancer"]});
     let pool = json!({"apiVersion": "projectcalico.org/v3", "kind": "IPPool", "metadata": {"name": "lan"}, "spec": spec});
     cluster.apply(&pool.to_string()).unwrap();

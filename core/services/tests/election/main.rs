@@ -105,21 +105,31 @@ fn addresses_stay_while_agents_are_down_and_nothing_changes() {
 
 #[test]
 fn a_pulled_cable_costs_less_than_two_seconds() {
-    for (nodes, addresses, has_agent, drops_beacons) in
-        [(3, 1, true, false), (3, 100, false, false), (3, 100, true, true), (30, 1000, true, false)]
-    {
-        let mut link = Link::new(nodes, addresses, 1);
-        link.drops_beacons = drops_beacons;
-        link.run(if drops_beacons { 60.0 } else { 4.0 });
-        let holder = link.holders(link.addresses[0])[0];
-        if !has_agent {
-            link.stop(holder);
-            link.run(5.0);
-        }
-        link.nodes[holder].has_carrier = false;
-        let seconds = link.time_until_lasting(3.0, Link::clients_are_served);
-        assert!((0.5..1.6).contains(&seconds), "{nodes} nodes, {addresses} addresses: {seconds} s");
+    check_pulled_cable(3, 1, true, false);
+    check_pulled_cable(3, 100, false, false);
+    check_pulled_cable(3, 100, true, true);
+}
+
+#[test]
+#[ignore = "a minute: cargo xtask soak"]
+fn large_clusters_fail_over_as_quickly_and_are_as_quiet() {
+    check_pulled_cable(30, 1000, true, false);
+    check_idle_traffic(10, 200);
+    check_idle_traffic(3, 1000);
+}
+
+fn check_pulled_cable(nodes: usize, addresses: u16, has_agent: bool, drops_beacons: bool) {
+    let mut link = Link::new(nodes, addresses, 1);
+    link.drops_beacons = drops_beacons;
+    link.run(if drops_beacons { 60.0 } else { 4.0 });
+    let holder = link.holders(link.addresses[0])[0];
+    if !has_agent {
+        link.stop(holder);
+        link.run(5.0);
     }
+    link.nodes[holder].has_carrier = false;
+    let seconds = link.time_until_lasting(3.0, Link::clients_are_served);
+    assert!((0.5..1.6).contains(&seconds), "{nodes} nodes, {addresses} addresses: {seconds} s");
 }
 
 #[test]
@@ -137,13 +147,16 @@ fn the_node_that_served_the_clients_wins_after_a_partition() {
 
 #[test]
 fn idle_traffic_does_not_grow_with_the_addresses() {
-    for (nodes, addresses) in [(3, 2), (3, 200), (10, 200), (3, 1000)] {
-        let (mut link, holder) = settled(nodes, addresses);
-        assert!(link.peak_rate(35.0) <= 3, "{nodes} nodes, {addresses} addresses");
-        link.stop(holder);
-        let rate = link.peak_rate(10.0);
-        assert!(rate <= 12, "{nodes} nodes, {addresses} addresses, one agent down: {rate}");
-    }
+    check_idle_traffic(3, 2);
+    check_idle_traffic(3, 200);
+}
+
+fn check_idle_traffic(nodes: usize, addresses: u16) {
+    let (mut link, holder) = settled(nodes, addresses);
+    assert!(link.peak_rate(35.0) <= 3, "{nodes} nodes, {addresses} addresses");
+    link.stop(holder);
+    let rate = link.peak_rate(10.0);
+    assert!(rate <= 12, "{nodes} nodes, {addresses} addresses, one agent down: {rate}");
 }
 
 #[test]

@@ -107,12 +107,13 @@ pub(crate) fn run(
     let outcome = run_all(&runner, tests, settings);
     let result = report.finish();
     let failed = result.failed;
+    let failures = result.failures.join("\n  ");
     tally.add(result);
     outcome?;
     match failed {
         0 => Ok(()),
-        1 => bail!("1 test failed"),
-        failed => bail!("{failed} tests failed"),
+        1 => bail!("1 test failed:\n  {failures}"),
+        failed => bail!("{failed} tests failed:\n  {failures}"),
     }
 }
 

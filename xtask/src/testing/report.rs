@@ -22,6 +22,8 @@ const SHOWN_LINES: usize = 200;
 pub(crate) struct Tally {
     pub(crate) passed: u64,
     pub(crate) failed: u64,
+    /// Each failed test's name and cause, with the command that repeats it.
+    pub(super) failures: Vec<String>,
     /// The number of skipped tests for each reason.
     skipped: BTreeMap<String, u64>,
     /// The number of tests that are not part of the default run.
@@ -33,6 +35,7 @@ impl Tally {
     pub(crate) fn add(&mut self, other: Tally) {
         self.passed += other.passed;
         self.failed += other.failed;
+        self.failures.extend(other.failures);
         self.left_to_all += other.left_to_all;
         self.times.0.extend(other.times.0);
         for (reason, count) in other.skipped {
@@ -51,6 +54,11 @@ impl Tally {
             text += &format!("{} more tests are left to `cargo xtask test --all`\n", self.left_to_all);
         }
         text
+    }
+
+    fn fail(&mut self, line: String) {
+        self.failed += 1;
+        self.failures.push(line);
     }
 
     pub(crate) fn skip(&mut self, reason: &str) {
@@ -91,27 +99,21 @@ impl Outcome {
 pub(crate) struct Report {
     expected: usize,
     forbids_skips: bool,
-    progress: Mutex<Progress>,
-}
-
-#[derive(Default)]
-struct Progress {
-    tally: Tally,
-    failures: Vec<String>,
+    tally: Mutex<Tally>,
 }
 
 impl Report {
     /// Creates a report for `expected` tests, and prints that number.
     pub(crate) fn new(expected: usize, forbids_skips: bool) -> Report {
         println!("{expected} tests");
-        Report { expected, forbids_skips, progress: Mutex::default() }
+        Report { expected, forbids_skips, tally: Mutex::default() }
     }
 
     /// Counts and prints a test's result. Also prints the test's output if it failed.
     pub(crate) fn record(&self, test: &Test, ended: &Ended) {
         // A test that was interrupted because the whole run was stopped has no result.
         let Some(outcome) = outcome_of(ended) else { return };
-        self.change(|progress| progress.tally.times.0.push((ended.took, test.full_name())));
+        self.change(|tally| tally.times.0.push((ended.took, test.full_name())));
         self.record_outcome(test, outcome, ended.took, &ended.output);
     }
 
@@ -124,17 +126,17 @@ impl Report {
         let outcome = if self.forbids_skips { outcome.without_avoidable_skip() } else { outcome };
         let name = test.full_name();
         let took = run::format_duration(took);
-        self.change(|progress| match &outcome {
+        self.change(|tally| match &outcome {
             Outcome::Passed => {
-                progress.tally.passed += 1;
+                tally.passed += 1;
                 println!("ok      {took:>12}  {name}");
             }
             Outcome::Skipped(reason) => {
-                progress.tally.skip(reason);
+                tally.skip(reason);
                 println!("skipped {took:>12}  {name}: {reason}");
             }
             Outcome::Failed(reason) => {
-                progress.fail(format!("{name}: {reason}\n    again: {}", rerun_command(test)));
+                tally.fail(format!("{name}: {reason}\n    again: {}", rerun_command(test)));
                 println!("FAILED  {took:>12}  {name}: {reason}\n{}", indented_end(output));
             }
         });
@@ -143,9 +145,9 @@ impl Report {
     /// Records a failure for a test that could not be run.
     pub(crate) fn record_error(&self, test: &Test, error: &anyhow::Error) {
         let line = format!("{}: {error:#}", test.full_name());
-        self.change(|progress| {
+        self.change(|tally| {
             println!("FAILED  {line}");
-            progress.fail(line);
+            tally.fail(line);
         });
     }
 
@@ -154,27 +156,16 @@ impl Report {
         self.change(|_| println!("note    {:>12}  {text}", ""));
     }
 
-    /// Prints a summary and the names of the failed tests, and returns the totals.
+    /// Prints a summary, and returns the totals.
     pub(crate) fn finish(self) -> Tally {
-        let Progress { tally, failures } =
-            self.progress.into_inner().unwrap_or_else(|poison| poison.into_inner());
+        let tally = self.tally.into_inner().unwrap_or_else(|poison| poison.into_inner());
         let run = tally.passed + tally.failed + tally.skipped();
         println!("{run} of {} tests have a result: {tally}", self.expected);
-        for failure in failures {
-            println!("  {failure}");
-        }
         tally
     }
 
-    fn change(&self, change: impl FnOnce(&mut Progress)) {
-        change(&mut self.progress.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
-    }
-}
-
-impl Progress {
-    fn fail(&mut self, line: String) {
-        self.tally.failed += 1;
-        self.failures.push(line);
+    fn change(&self, change: impl FnOnce(&mut Tally)) {
+        change(&mut self.tally.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
     }
 }
 

@@ -4,6 +4,8 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
+use socket2::SockRef;
+
 /// Maximum number of bytes per read.
 const CHUNK: usize = 1 << 16;
 /// Maximum number of bytes in the send queue. If more accumulate, the peer has stopped reading.
@@ -21,6 +23,7 @@ pub(crate) struct Connection {
     pub(crate) is_connecting: bool,
     /// True if the connection is to be closed once the send queue is empty.
     pub(crate) is_closing: bool,
+    has_received: bool,
     unsent: Vec<u8>,
     /// The time at which the socket last accepted queued data.
     taken_at: Duration,
@@ -32,7 +35,7 @@ impl Connection {
         // lost on close.
         let _ = stream.set_nodelay(true);
         let (unsent, taken_at) = (Vec::new(), Duration::ZERO);
-        Connection { peer, stream, is_connecting, is_closing: false, unsent, taken_at }
+        Connection { peer, stream, is_connecting, is_closing: false, has_received: false, unsent, taken_at }
     }
 
     /// Returns true if the socket must be polled for writability.
@@ -60,6 +63,11 @@ impl Connection {
         }
         if self.unsent.len() + bytes.len() > MAX_UNSENT || self.is_stuck(now) {
             return Err(ErrorKind::TimedOut.into());
+        }
+        if !self.has_received {
+            // Until the peer answers, close with a reset. If TTL security drops the peer's ACKs, a FIN would wait behind the
+            // unacknowledged OPEN, and BIRD would reject new connections until its hold timer expires.
+            SockRef::from(&self.stream).set_linger(Some(Duration::ZERO))?;
         }
         self.unsent.extend_from_slice(bytes);
         self.flush(now)
@@ -99,6 +107,10 @@ impl Connection {
         match self.stream.read(&mut chunk) {
             Ok(0) => Ok(None),
             Ok(read) => {
+                if !self.has_received {
+                    self.has_received = true;
+                    SockRef::from(&self.stream).set_linger(None)?;
+                }
                 chunk.truncate(read);
                 Ok(Some(chunk))
             }
@@ -113,18 +125,45 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
+    use std::os::fd::AsFd;
 
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    #[test]
-    fn a_peer_that_stops_reading_is_disconnected() {
+    /// Returns a blocking connection, and the peer's end of it.
+    fn connect() -> (Connection, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        stream.set_nonblocking(true).unwrap();
-        let (_peer, address) = listener.accept().unwrap();
-        let mut connection = Connection::new(address.ip(), stream, false);
+        let (peer, address) = listener.accept().unwrap();
+        peer.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        (Connection::new(address.ip(), stream, false), peer)
+    }
+
+    #[test]
+    fn a_peer_whose_packets_are_dropped_gets_a_reset() {
+        let (mut connection, mut peer) = connect();
+        crate::sys::set_min_ttl(connection.stream.as_fd(), connection.peer, 255).unwrap();
+        connection.send(b"open", HOUR).unwrap();
+        drop(connection);
+        assert_eq!(peer.read_to_end(&mut Vec::new()).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    }
+
+    #[test]
+    fn a_peer_that_has_answered_gets_all_data_and_a_fin() {
+        let (mut connection, mut peer) = connect();
+        connection.send(b"open ", HOUR).unwrap();
+        peer.write_all(b"x").unwrap();
+        assert_eq!(connection.read().unwrap().unwrap(), b"x");
+        connection.send(b"cease", HOUR).unwrap();
+        drop(connection);
+        assert_eq!(io::read_to_string(peer).unwrap(), "open cease");
+    }
+
+    #[test]
+    fn a_peer_that_stops_reading_is_disconnected() {
+        let (mut connection, _peer) = connect();
+        connection.stream.set_nonblocking(true).unwrap();
         for hours in 1..4 {
             connection.send(b"x", hours * HOUR).unwrap();
         }

@@ -45,15 +45,15 @@ fn collide(mut driver: Driver, expected: Vec<(IpAddr, bool)>) {
     let mut called = BTreeSet::new();
     wait_until("each router has one connection left, and its session is up", WAIT_TIMEOUT, || {
         for (peer, theirs) in driver.accept() {
-            let is_first = called.insert(peer);
-            let ours = is_first.then(|| driver.connect(peer));
+            assert!(called.insert(peer), "{peer} has closed both connections:\n{}", driver.recording);
+            let ours = driver.connect(peer);
             // Wait until the router has sent its OPEN on both connections, so that neither has a head start.
-            for stream in [&theirs].into_iter().chain(&ours) {
+            for stream in [&theirs, &ours] {
                 stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
                 assert!(stream.peek(&mut [0]).unwrap() > 0, "{peer} has closed a connection");
             }
             driver.begin(peer, theirs, false);
-            ours.into_iter().for_each(|ours| driver.begin(peer, ours, true));
+            driver.begin(peer, ours, true);
         }
         driver.exchange();
         let mut left = driver.connections();

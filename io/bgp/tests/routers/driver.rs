@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use tartan_bgp::{ConnectionId, Frame, Output, PeerConfig, PeerReport, SessionInp
 use tartan_io_bgp::PORT;
 use tartan_kernel::netns;
 
+use crate::daemons::WAIT_TIMEOUT;
 use crate::lan::{Lan, addresses, prefixes};
 
 /// A speaker that routers connect to.
@@ -107,11 +108,13 @@ impl Driver {
 
     /// Passes received data to the speaker and executes its outputs, without accepting new connections.
     pub(crate) fn exchange(&mut self) {
+        // Take these first, or the speaker merges each OPEN with the KEEPALIVE that follows it.
+        let opens = self.speaker.take_outputs();
         for id in self.connections.keys().copied().collect::<Vec<_>>() {
             self.read(id);
         }
         self.speaker.tick(self.begin.elapsed());
-        for output in self.speaker.take_outputs() {
+        for output in opens.into_iter().chain(with_closes_first(self.speaker.take_outputs())) {
             match output {
                 Output::Connect(peer) => panic!("{peer} is not passive"),
                 Output::Send(id, bytes) => {
@@ -119,10 +122,20 @@ impl Driver {
                     let stream = self.connections.get_mut(&id).map(|connection| &mut connection.stream);
                     let _ = stream.map(|stream| stream.write_all(&bytes));
                 }
-                Output::Close(id) => drop(self.connections.remove(&id)),
+                Output::Close(id) => self.close(id),
                 Output::Route(..) | Output::Settled => {}
             }
         }
+    }
+
+    /// Closes a connection, and waits until the router has closed its end.
+    fn close(&mut self, id: ConnectionId) {
+        let Some(Connection { mut stream, .. }) = self.connections.remove(&id) else { return };
+        stream.set_nonblocking(false).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        // Both calls fail if the router has already reset the connection.
+        let _ = stream.shutdown(Shutdown::Write);
+        let _ = stream.read_to_end(&mut Vec::new());
     }
 
     fn read(&mut self, id: ConnectionId) {
@@ -161,4 +174,17 @@ impl Driver {
     fn record(&mut self, ConnectionId(id): ConnectionId, what: &str) {
         writeln!(self.recording, "{} {id} {what}", self.begin.elapsed().as_millis()).unwrap();
     }
+}
+
+/// Delays the KEEPALIVE on the winner of a collision until the loser is closed. FRR 8.4 queues a `BGP_Stop` event for the loser.
+/// If it reads that KEEPALIVE first, the event ends the winner (`peer_xfer_conn`), and FRR connects again a second later.
+fn with_closes_first(mut outputs: Vec<Output>) -> Vec<Output> {
+    let mut closing = Vec::new();
+    for output in &outputs {
+        if let Output::Close(id) = output {
+            closing.push(*id);
+        }
+    }
+    outputs.sort_by_key(|output| matches!(output, Output::Send(id, _) if !closing.contains(id)));
+    outputs
 }

@@ -70,13 +70,17 @@ fn check_reports_each_damage_and_repairs_nothing() {
             let found = format!("{pod}: neighbor {gateway} at ");
             damages.insert(0, (format!("neighbor del {gateway} dev eth0"), found));
         }
+        let pod_state = || {
+            // Duplicate address detection may finish between two calls.
+            let addresses = container.ip("-d address").replace(" tentative", "");
+            addresses + &container.ip("route") + &container.ip("neighbor")
+        };
         for (damage, expected) in damages {
             container.ip(&damage);
-            let broken = container.ip("-d address") + &container.ip("route") + &container.ip("neighbor");
+            let broken = pod_state();
             let (code, said) = refusal(&check(&container, &result));
             assert!(code == 100 && said.contains(&expected), "{damage}: {said}");
-            let after = container.ip("-d address") + &container.ip("route") + &container.ip("neighbor");
-            assert_eq!(after, broken, "{damage}: CHECK changed something");
+            assert_eq!(pod_state(), broken, "{damage}: CHECK changed something");
         }
         container.del();
     }

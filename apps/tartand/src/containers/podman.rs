@@ -245,7 +245,7 @@ impl Podman {
     }
 }
 
-/// Returns the description of a container, unless it is gone or `awaits_labels` does not describe it.
+/// Returns a container's description, or `None` if the container is gone or its flag `awaits_labels` differs from the argument.
 fn description(view: &View<'_>, key: &AttachmentKey, awaits_labels: bool) -> Option<Description> {
     let endpoint = &view.state.world().workloads.endpoint(key)?.endpoint;
     let container =

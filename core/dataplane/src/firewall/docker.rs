@@ -44,7 +44,7 @@ pub fn bypassed_rules(chains: &[ForeignChain]) -> Vec<RulePlace> {
         if chain.rules.iter().any(ForeignRule::accepts_pods)
             && let Some(forward) = index.sibling(chain, "FORWARD")
         {
-            // Rules behind Docker's own do not apply to its published ports either.
+            // Rules after Docker's own do not apply to Docker's published ports either.
             let end = forward.rules.iter().rposition(|rule| rule.target().is_some_and(is_docker_chain));
             let rules = forward.rules.iter().enumerate().take(end.unwrap_or(0));
             for (position, rule) in rules.skip_while(|(_, rule)| rule.target() != Some(DOCKER_USER)) {

@@ -60,7 +60,7 @@ pub enum Test {
     Unknown,
 }
 
-/// What a rule does with a packet.
+/// The action of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// Accepts the packet. Other tables can still drop it.

@@ -83,12 +83,8 @@ pub fn chains(table: &PolicyTable) -> Vec<Chain> {
         mark_epoch_chain(epoch),
         Chain::new(EVALUATE, evaluate(&goto(MARK_EPOCH))),
     ];
-    for mut chain in strays::chains().into_iter().chain(remote::chains()) {
-        if is_idle {
-            chain.rules.clear();
-        }
-        all.push(chain);
-    }
+    all.extend(strays::chains(is_idle));
+    all.extend(remote::chains(is_idle));
     all.extend(has_pre_dnat.then(|| Chain::new(EVALUATE_ONLY, evaluate(&ACCEPT))));
     all.extend([
         Chain::new(FROM_POD_ADDRESS, vec![accept_current_epoch(), vec![goto(EVALUATE)]]),

@@ -13,7 +13,7 @@ use crate::World;
 const MAX_ADDRESSES: usize = 1024;
 
 /// Returns the addresses to publish: those that this node has published, then the newly used ones, and none that another node's
-/// pod has taken.
+/// pod has taken or whose network is gone.
 pub(super) fn to_publish(world: &World) -> Vec<IpAddr> {
     let local = world.local.id();
     let loans = &world.ipam.loans;
@@ -30,6 +30,7 @@ pub(super) fn to_publish(world: &World) -> Vec<IpAddr> {
     addresses.retain(|address| {
         world.workloads.claims().of_address(*address).next_back().is_none_or(|(node, _)| node == local)
     });
+    addresses.retain(|address| world.networks.containing(*address).is_some());
     addresses.split_off(addresses.len().saturating_sub(MAX_ADDRESSES))
 }
 

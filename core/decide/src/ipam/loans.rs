@@ -57,6 +57,8 @@ pub(crate) struct Loans {
     pub(crate) newly_fixed: Vec<IpAddr>,
     /// True once this agent has computed the state to publish.
     is_settled: bool,
+    /// True if the previous agent published fixed addresses. They stay published until a list replaces them, even an empty one.
+    has_restored_fixed: bool,
     /// The warnings about borrowed addresses that older agents can misuse.
     pub(crate) warnings: Vec<Condition>,
 }
@@ -116,6 +118,7 @@ impl Loans {
     pub(crate) fn restore_fixed(&mut self, stored: &AddressLoans) {
         if !self.is_settled {
             self.own.fixed.clone_from(&stored.fixed);
+            self.has_restored_fixed |= !stored.fixed.is_empty();
         }
     }
 
@@ -126,7 +129,8 @@ impl Loans {
 
     /// Returns the value to publish, or `None` if the node has no part in loans.
     pub(crate) fn published(&self) -> Option<Box<AddressLoans>> {
-        (self.is_enabled() || self.own != AddressLoans::default()).then(|| Box::new(self.own.clone()))
+        let has_part = self.is_enabled() || self.has_restored_fixed || self.own != AddressLoans::default();
+        has_part.then(|| Box::new(self.own.clone()))
     }
 
     /// Returns true if the value changed.

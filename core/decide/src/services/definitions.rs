@@ -142,7 +142,7 @@ fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -
         } else if !name.as_ref().is_ok_and(|name| objects.contains_key(name)) {
             match name.and_then(|name| labels::declared(name, declared)) {
                 Ok(mut service) => {
-                    // A port that is never served must not be taken from another Service.
+                    // Remove an internal Service's published ports first, so that they conflict with no other Service's.
                     if let Some(problem) = super::selection::confine_internal(&mut service, member) {
                         derived.problems.push((service.name.to_string(), problem));
                     }

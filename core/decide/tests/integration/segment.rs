@@ -468,3 +468,28 @@ fn a_segment_gets_the_bridge_table_before_the_initial_sync() {
         world.apply(Update::InSync).unwrap();
     }
 }
+
+/// Returns the fixed addresses in this node's entry, or `None` if the entry leaves those of the previous agent in place.
+fn published_fixed(world: &mut World) -> Option<Vec<IpAddr>> {
+    drop(world.finish_batch());
+    let node = world.decide(&Scope::Node).publish.unwrap();
+    Some(node.loans?.fixed)
+}
+
+#[test]
+fn a_fixed_address_is_given_up_when_a_peer_takes_it_or_its_network_is_deleted() {
+    for is_taken in [true, false] {
+        let fixed: Vec<IpAddr> = vec!["10.32.2.53".parse().unwrap()];
+        let loans = tartan_model::AddressLoans { fixed: fixed.clone(), ..Default::default() };
+        let mut world = world_before_sync(3, "");
+        world.apply(Update::Node(id(1), Some(Node { loans: Some(Box::new(loans)), ..node(1) }))).unwrap();
+        world.apply(Update::InSync).unwrap();
+        assert_eq!(published_fixed(&mut world), Some(fixed));
+        if is_taken {
+            publish(&mut world, 3, "dns", ("10.32.2.53", WEB, 2000));
+        } else {
+            world.apply(Update::Network("default".parse().unwrap(), None)).unwrap();
+        }
+        assert_eq!(published_fixed(&mut world), Some(Vec::new()), "{is_taken}");
+    }
+}

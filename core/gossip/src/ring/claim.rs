@@ -54,8 +54,7 @@ impl Ring {
                 self.rights.lower_homes.push(number);
                 env.write(Writes::Durable);
             }
-            // The write need not be durable: a power loss also ends the pods, and after a reboot this node keeps only its home
-            // block number.
+            // Only a new home number needs a durable write, because a reboot discards all other numbers.
             env.write(Writes::Now);
             env.report(Output::Answered { ticket: claim.ticket, answer: Ok(Answer::Number(number)) });
             self.publish(env);

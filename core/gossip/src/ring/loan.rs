@@ -83,7 +83,7 @@ impl Ring {
         }
     }
 
-    /// Reports to the agent the loans in these blocks that a recount has discovered. It can then use the other addresses.
+    /// Reports the loans that a recount discovered in these blocks, so that the agent can assign the remaining addresses.
     pub(crate) fn adopt_loans(
         &mut self,
         network: &NetworkName,

@@ -7,7 +7,7 @@
 //! - To transfer numbers, a node first gives up its ownership and then sends a *gift*, which answers one open request of the
 //!   receiver.
 //! - A node never transfers its *home* number, so it can rely on owning that number after a reboot. It gets another for
-//!   each pool that is too small for those that it has.
+//!   each pool that contains none of its home numbers.
 //! - A *recount* recovers numbers that have no owner. Every member durably declares which numbers it owns, and the rest go to
 //!   the node that started the recount.
 //! - A node gets no numbers until it is registered with two members, or with all members of a smaller mesh. This ensures that

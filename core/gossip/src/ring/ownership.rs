@@ -22,8 +22,8 @@ pub(crate) struct Rights {
     /// The block number that this node never transfers. The node therefore still owns it after a reboot, even if the disk has
     /// lost recent writes.
     pub(crate) home: Option<u16>,
-    /// Further home numbers, for pools that are too small for the first. They are stored behind the other fields, so that an
-    /// earlier release, which may transfer them, also drops them from the disk.
+    /// Additional home numbers, for pools that do not contain `home`. They are stored after the other fields, so an earlier
+    /// release, which may transfer them, drops them when it saves.
     #[serde(skip)]
     pub(crate) lower_homes: Vec<u16>,
     /// The block numbers that this node owns.

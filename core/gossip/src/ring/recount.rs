@@ -111,7 +111,7 @@ impl Ring {
         self.end_count(env);
     }
 
-    /// Starts a recount if this node has lost a block number in a reboot. Until then, nobody can use its addresses.
+    /// Schedules a recount if this node lost a block number in a reboot. No node can lend the block's addresses until then.
     pub(super) fn recover(&mut self, number: u16, env: &mut Env) {
         if self.has_lost(number) && self.recounts.count.is_none() {
             self.recounts.wanted = Some(number);
@@ -162,6 +162,7 @@ impl Ring {
             let lent = Lent { borrower, question: 0, network: None };
             self.rights.lent.insert(place, lent);
         }
+        self.rights.borrowed.retain(|place, _| !free.contains(place.number));
         self.rights.mine = self.rights.mine.or(&free);
         self.rights.found = self.rights.found.or(&free);
         self.rights.home = self.rights.home.or_else(|| free.without(&self.rights.lent_numbers()).first());

@@ -194,7 +194,9 @@ impl Ring {
         let is_counted = |number: &u16| self.table.entry(*number).recount >= promised;
         let counted = self.rights.mine.and(&Numbers::below(below));
         let counted: Numbers = counted.iter().filter(is_counted).collect();
-        let spare = self.rights.spare().and(&counted);
+        // The receiver would not know of this node's pods in a block that the agent has not claimed.
+        let with_pods: Numbers = self.guests.iter().map(|place| place.number).collect();
+        let spare = self.rights.spare().and(&counted).without(&with_pods);
         let certain = spare.without(&self.rights.found);
         let share = certain.share(most).or_else(|| spare.share(most)).filter(|_| self.is_member());
         let Some(share) = share else {

@@ -122,7 +122,7 @@ impl Ruleset {
             && self.due_drops()?.is_empty();
         let mut row = if is_intact { self.row.clone() } else { self.read_row()? };
         if is_intact && self.tables.has_undeclared()? {
-            // The row must differ from one without features, or the previous agent's tables would stay forever.
+            // The placeholder makes the row differ from the desired one, so the next write deletes the previous agent's tables.
             row.features.push(Table { id: TableId::inet("tartan.*"), sets: Vec::new(), chains: Vec::new() });
         }
         Ok([Row::Ruleset(row)]

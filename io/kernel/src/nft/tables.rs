@@ -263,7 +263,7 @@ impl Tables {
             let extra = found.iter().filter(|name| table.chains.iter().all(|chain| chain.name != **name));
             extra.for_each(|name| batch.delete_chain(table.id, name));
             if is_unread {
-                // What packets have added stays, so that session affinity survives a restart.
+                // Keep the elements that packets have added, so that session affinity survives a restart.
                 let found = self.names(NFT_MSG_GETSET, table.id).unwrap_or_default();
                 let sets = table.sets.iter().filter(|set| found.iter().any(|name| *name == set.name));
                 sets.filter(|set| !set.data.is_dynamic()).for_each(|set| batch.empty_set(table.id, set));

@@ -12,3 +12,4 @@ mod costs;
 mod health;
 mod many_nodes;
 mod mesh;
+mod reboots;

@@ -57,7 +57,7 @@ pub(super) struct Member {
     nat: OwnNat,
     /// The local pods' addresses in other nodes' blocks, with the block numbers, as last passed to the mesh.
     guests: BTreeSet<(u16, IpAddr)>,
-    /// The fixed addresses that the previous agent has published. This agent publishes its node before it has read them.
+    /// The previous agent's loan record, which stays published until this agent has restored its fixed addresses.
     previous_loans: Option<Box<tartan_model::AddressLoans>>,
     /// The error message for each object record that cannot be parsed, by key.
     unreadable: BTreeMap<String, String>,
@@ -434,16 +434,23 @@ impl Member {
         (self.mesh.holder(number) != Some(self.node)).then_some(number)
     }
 
-    /// Passes to the mesh the addresses of local pods that lie in other nodes' blocks, if they have changed.
+    /// Passes to the mesh the addresses of local pods that lie outside this node's blocks, if they have changed.
     pub(super) fn sync_borrowed_addresses(&mut self, now: Moment) {
         let mut guests = BTreeSet::new();
         for (network, address) in pods_of(&self.mesh, self.node) {
-            let Some(number) = self.foreign_block_number(&network, address) else { continue };
+            let Some((block, number)) = self.pools.block_at(&network, address) else { continue };
+            if self.mesh.holder(number) == Some(self.node) {
+                // A recount can give this node the number of a block from which it has borrowed.
+                if owner_of(&self.mesh, &network, block) != Some(self.node) {
+                    guests.insert((number, address));
+                }
+                continue;
+            }
             guests.insert((number, address));
             if self.guests.contains(&(number, address)) || self.mesh.has_loan(number, address) {
                 continue;
             }
-            // The pod has started while the owner was down, and the previous agent may have ended with its request open.
+            // A pod runs without a loan if the block's owner was down. Ask again, because a restart loses pending requests.
             let is_asked =
                 self.waiting.values().any(|it| matches!(it, Waiting::Loan(loan) if loan.address == address));
             if !is_asked && fixed_addresses(&self.mesh, self.node).contains(&address) {
@@ -529,8 +536,9 @@ impl Member {
         if self.mesh.holder(number) == Some(self.node) {
             let blocks = self.pools.blocks_with_number(&loan.network, number);
             self.handle(Input::AdoptLoans { network: loan.network.clone(), blocks }, now);
+            let below = self.pools.of(&loan.network, &block).map_or(number + 1, numbers_of);
             let ticket = self.ticket(Waiting::Unused(loan, block, number));
-            return self.handle(Input::Claim { ticket, wanted: number, below: number + 1 }, now);
+            return self.handle(Input::Claim { ticket, wanted: number, below }, now);
         }
         let Loan { network, address } = loan.clone();
         let ticket = self.ticket(Waiting::Loan(loan));

@@ -60,8 +60,8 @@ pub(super) fn ensure(
 }
 
 /// The advice for a user who wants Docker networks that are isolated from each other.
-pub(super) const ISOLATION_ADVICE: &str =
-    "give each network its own subnet: `tartan network create NAME` prints the command";
+pub(super) const ISOLATION_ADVICE: &str = "give each network its own subnet: `tartan network create NAME` prints the command; \
+     in a Compose file, declare the network with `external: true`";
 
 /// Returns the ClusterNetwork that a Docker network attaches containers to. `pools` maps each pool to its owner.
 pub(super) fn cluster_network<'a>(

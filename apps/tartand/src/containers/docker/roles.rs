@@ -26,7 +26,7 @@ struct Member {
     reported: ServiceRole,
     /// The ID of the container whose network namespace this one uses.
     owner: Option<String>,
-    /// True if the owner has ended since this container started. It then stays in a namespace without interfaces.
+    /// True if the namespace's owner has exited since this container started, which leaves this container without interfaces.
     has_lost_network: bool,
     is_unhealthy: bool,
     stop_signal: i32,

@@ -66,7 +66,7 @@ pub(super) fn entry() -> Rule {
     vec![jump(ENTRY)]
 }
 
-pub(super) fn chains() -> Vec<Chain> {
+pub(super) fn chains(is_idle: bool) -> Vec<Chain> {
     let lookup = |priority: u32| format!("remote_priority_{priority}");
     let mut entry: Vec<Rule> = Family::ALL.map(|f| vec![LOCAL_PODS[f].lacks([client(f)]), RETURN]).into();
     let mut all = Vec::new();
@@ -86,6 +86,9 @@ pub(super) fn chains() -> Vec<Chain> {
         Chain::new(BY_CLIENT_PORT, by_client_port()),
         Chain::new(BY_CLIENT, by_client()),
     ]);
+    if is_idle {
+        all.iter_mut().for_each(|chain| chain.rules.clear());
+    }
     all
 }
 

@@ -22,7 +22,7 @@ use crate::policy::Direction;
 use crate::reserved::mark::STRAY;
 
 /// The MAC addresses of the bridged pods whose policies are in this table.
-pub static STATIONS: Set = Set::new("stations", &[KeyType::Mac]);
+pub static STATIONS: Set = Set::new("stations", &[KeyType::Mac]).listed_as(&[Field::EtherSource]);
 /// Number of rules with which an egress chain handles frames that are not addressed to their receiver.
 pub const BY_RECEIVER: usize = 2;
 
@@ -37,8 +37,8 @@ pub(super) fn entry() -> Rule {
     vec![Statement::Marked(STRAY), goto(ENTRY)]
 }
 
-pub(super) fn chains() -> [Chain; 2] {
-    let untracked = vec![vec![ISOLATED[Ipv4].contains(TAG), goto(DENY_OTHER)], vec![goto(NO_CONNECTION)]];
+pub(super) fn chains(is_idle: bool) -> [Chain; 2] {
+    let mut untracked = vec![vec![goto(NO_CONNECTION)]];
     let mut rules = Vec::from(neighbor_discovery());
     rules.extend([
         group_membership(),
@@ -54,11 +54,14 @@ pub(super) fn chains() -> [Chain; 2] {
         // egress policies would be applied.
         vec![Statement::InState(&[Invalid, Related]), goto(DENY_OTHER)],
         vec![is_reply(), goto(DENY_OTHER)],
-        vec![is(Field::Priority, TUNNEL_TAG.octets().to_vec()), ACCEPT],
-        vec![LOCAL_PODS[Ipv4].lacks(TAG), goto(DENY_OTHER)],
     ]);
-    rules.extend(Family::ALL.map(|family| vec![by_identity(Direction::Egress, family)]));
-    rules.push(vec![identity_map(Direction::Ingress, Ipv4).dispatch(TAG)]);
+    if !is_idle {
+        untracked.insert(0, vec![ISOLATED[Ipv4].contains(TAG), goto(DENY_OTHER)]);
+        rules.push(vec![is(Field::Priority, TUNNEL_TAG.octets().to_vec()), ACCEPT]);
+        rules.push(vec![LOCAL_PODS[Ipv4].lacks(TAG), goto(DENY_OTHER)]);
+        rules.extend(Family::ALL.map(|family| vec![by_identity(Direction::Egress, family)]));
+        rules.push(vec![identity_map(Direction::Ingress, Ipv4).dispatch(TAG)]);
+    }
     [Chain::new(UNTRACKED_CHAIN, untracked), Chain::new(ENTRY, rules)]
 }
 
@@ -100,4 +103,17 @@ pub(super) fn through_pod(f: Family) -> Rule {
         LOCAL_PODS[f].contains([Field::NextHop(f)]),
         identity_map(Direction::Ingress, f).dispatch([Field::NextHop(f)]),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node that is cut off from the store may have missed the cluster's first policy.
+    #[test]
+    fn frames_of_unknown_pods_are_dropped_even_without_policies() {
+        let [_, entry] = chains(true);
+        let guard = [STATIONS.lacks([Field::EtherSource]), goto(DENY_OTHER)];
+        assert!(entry.rules.iter().any(|rule| rule.ends_with(&guard)));
+    }
 }

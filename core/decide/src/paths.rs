@@ -129,7 +129,12 @@ pub(crate) fn select_path(
     (own, peer): (&Node, &Node),
     Traffic { family, paths }: Traffic<'_>,
 ) -> PathSelection {
-    let paths = with_sleeve(paths, is_encrypted_to(world, peer));
+    // When encryption is disabled, a segment loses its sleeve device at once, even if keys with a peer remain.
+    let paths = if network.is_segment() {
+        allowed_paths(world, paths)
+    } else {
+        with_sleeve(paths, is_encrypted_to(world, peer))
+    };
     let needs_ipsec = |path: &SelectedPath| path.path == Path::Vxlan && world.networks.is_encrypted();
     let against = |path: &SelectedPath| {
         why_misdirected(world, peer, path)

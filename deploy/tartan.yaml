@@ -35,9 +35,9 @@ rules:
 - apiGroups: [networking.k8s.io]
   resources: [servicecidrs]
   verbs: [get, list, watch]
-# To stay out of the blocks of nodes that still run Calico.
+# To find the blocks of nodes that still run Calico.
 - apiGroups: [crd.projectcalico.org]
-  resources: [blockaffinities]
+  resources: [blockaffinities, ipamblocks]
   verbs: [get, list, watch]
 - apiGroups: [policy.networking.k8s.io]
   resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies]
@@ -91,7 +91,7 @@ rules:
   resources: [apiservices]
   resourceNames: [v3.projectcalico.org]
   verbs: [get, list, watch]
-# To set the condition NetworkUnavailable, and the annotations that flannel nodes read.
+# To set the condition NetworkUnavailable, and the annotations that flannel and Calico read during a migration.
 - apiGroups: [""]
   resources: [nodes/status]
   verbs: [patch]
@@ -244,7 +244,7 @@ spec:
             - matchExpressions:
               - {key: kubernetes.io/os, operator: In, values: [linux]}
               # Keeps the agent off a node, for example during migration from another network.
-              - {key: tartan.dev/agent, operator: NotIn, values: [disabled]}
+              - {key: tartan.dev/agent, operator: NotIn, values: [disabled, stopped]}
       initContainers:
       - name: install-cni
         image: "tartan:0.3.0"
@@ -803,6 +803,9 @@ spec:
                 type: boolean
               dockerUserRules:
                 description: Whether all rules in Docker's chain DOCKER-USER apply to pods. A new network gets true.
+                type: boolean
+              ignorePodCIDRs:
+                description: Whether nodes claim blocks anywhere in the pools, as Calico does, instead of using their podCIDRs.
                 type: boolean
               nodeSourceAddress:
                 description: The address from which nodes connect to pods on the path direct. A network without a value uses block.

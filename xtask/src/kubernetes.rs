@@ -49,6 +49,12 @@ pub(crate) enum Verb {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAG")]
         flags: Vec<String>,
     },
+    /// Cut a node's power, and boot it again (root).
+    Reboot {
+        /// Arguments for `tartan-kubernetes reboot`.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "NODE")]
+        flags: Vec<String>,
+    },
     /// Take a cluster down, or remove its leftovers (root).
     Down {
         /// Flags for `tartan-kubernetes down`.
@@ -74,6 +80,7 @@ pub(crate) fn run(root: &Path, verb: &Verb) -> Result<()> {
         Verb::Fetch => ("fetch", &[][..]),
         Verb::Up { flags } => ("up", flags.as_slice()),
         Verb::Fault { flags } => ("fault", flags.as_slice()),
+        Verb::Reboot { flags } => ("reboot", flags.as_slice()),
         Verb::Down { flags } => ("down", flags.as_slice()),
     };
     run::shown(program(root)?.arg(word).args(flags))

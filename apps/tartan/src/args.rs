@@ -277,7 +277,7 @@ Examples:
         #[command(subcommand)]
         verb: ImportVerb,
     },
-    /// Move Kubernetes nodes from flannel or Canal to Tartan, or back
+    /// Move Kubernetes nodes from flannel, Canal or Calico to Tartan, or back
     Migrate(Migrate),
     /// Label nodes, or remove them from the cluster
     #[command(after_help = "Examples:\n  tartan node label n1 rack=r1\n  tartan node leave")]
@@ -499,6 +499,9 @@ pub(crate) struct Uninstall {
     /// Change nothing if the agent runs in a container, or outside this chroot, and so does not belong to this package
     #[arg(long, hide = true)]
     pub(crate) package: bool,
+    /// Leave IP forwarding on, because another pod network has taken over
+    #[arg(long, hide = true)]
+    pub(crate) keep_forwarding: bool,
 }
 
 /// The subcommands of `tartan node`.

@@ -455,7 +455,7 @@ impl<K: NodeKernel> Agent<K> {
         let is_leaving = self.cluster.is_leaving();
         self.routing.set_desired(self.state.world(), is_leaving, &mut self.kernel, now);
         self.tunnel.set_desired(self.state.world(), &mut self.kernel, now);
-        self.prober.update_sizes(self.state.world(), now);
+        self.prober.refresh_targets(self.state.world(), now);
         // Invalidate cached authorizations before the kernel changes and new policies are reported as enforced.
         let touched = self.state.take_invalidation();
         self.proxies.invalidate_answers(&touched);

@@ -44,10 +44,10 @@ fn node_in_block(world: &World, address: IpAddr) -> Option<NodeId> {
 }
 
 fn is_of_node(world: &World, node: &NodeId, block: &Cidr, address: IpAddr) -> bool {
-    match tartan_ipam::is_small(block) {
-        true => world.ipam.single_addresses(node).any(|own| own == address),
-        false => [tartan_ipam::own_address(block), tartan_ipam::gateway(block)].contains(&address),
+    if crate::ipam::reserves_addresses(node, block) {
+        return [tartan_ipam::own_address(block), tartan_ipam::gateway(block)].contains(&address);
     }
+    world.ipam.single_addresses(node).any(|own| own == address)
 }
 
 /// Returns the node that has an address which is not in its published entry: on a router link or in a HostEndpoint.

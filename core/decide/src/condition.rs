@@ -194,8 +194,10 @@ pub enum Condition {
     #[error("{count} {} enforced: no network has `policy: true`; set it in a ClusterNetwork", if *count == 1 { "policy is not" } else { "policies are not" })]
     IdlePolicies { count: usize },
     /// Calico objects that apply only to BGP networks exist, but no network uses BGP.
-    #[error("{count} {} no effect: no network has `fabric: bgp`; set it in a ClusterNetwork", if *count == 1 { "Calico object has" } else { "Calico objects have" })]
-    IdleBgp { count: usize },
+    #[error(
+        "no network has `fabric: bgp`, so these objects have no effect: {objects}; delete them, or create such a network"
+    )]
+    IdleBgp { objects: Names },
     #[error("Service {service}: {reason}")]
     ServiceNotServed { service: String, reason: String },
     #[error(
@@ -311,7 +313,8 @@ impl Condition {
     /// Returns the number of affected items, such as policies, rules or nodes.
     pub fn count(&self) -> usize {
         match self {
-            Condition::IdlePolicies { count } | Condition::IdleBgp { count } => *count,
+            Condition::IdlePolicies { count } => *count,
+            Condition::IdleBgp { objects } => objects.count(),
             Condition::IdleCallRules { rules, .. }
             | Condition::UnaskedCallRules { rules, .. }
             | Condition::ClosedRules { rules, .. } => *rules,

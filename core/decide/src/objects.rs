@@ -28,8 +28,11 @@ impl Objects {
 
     /// Returns all objects of a type, ordered by name.
     pub(crate) fn all<'a, T: ObjectType + 'a>(&'a self) -> impl Iterator<Item = &'a T> {
-        let objects = self.by_kind.get(&T::KIND).into_iter().flat_map(BTreeMap::values);
-        objects.filter_map(|object| T::from_object(object))
+        self.of_kind(T::KIND).filter_map(T::from_object)
+    }
+
+    pub(crate) fn of_kind(&self, kind: ObjectKind) -> impl Iterator<Item = &Object> {
+        self.by_kind.get(&kind).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
     }
 
     /// Returns the object of a type that has this name and no namespace.

@@ -112,7 +112,7 @@ pub(crate) fn traffic_to<'a>(world: &World, network: &'a Network, peer: &NodeId)
         let blocks = world.ipam.blocks_of(&network.name, peer).filter(|block| block.family() == family);
         let mut paths: Vec<&[Path]> = blocks.map(|block| network.paths_to(&block)).collect();
         // The peer has no block yet, and may get one from any pool.
-        if paths.is_empty() {
+        if paths.is_empty() && peer.previous_daemon().is_none() {
             paths.push(&network.paths);
         }
         paths.sort_unstable();
@@ -306,6 +306,7 @@ pub(crate) fn peer_routes(
     let retried = selection.retried.iter().filter(|path| kind(path.path).retry_metric().is_some());
     let retried = retried.map(|path| RetriedPath { path: *path, mtu: mtu(path) }).collect();
     let stations = segment::peer_stations(world, network, &peer.id);
+    let is_on_link = traffic.iter().all(|traffic| tartan_paths::are_on_link(own, peer, traffic.family));
     (!blocks.is_empty() || stations.is_some()).then(|| PeerRoutes {
         vni: network.vxlan.vni,
         driver: network.vxlan.driver,
@@ -315,8 +316,9 @@ pub(crate) fn peer_routes(
         retried,
         blocks,
         rejected: selection.rejected,
-        uses_bgp: network.bgp.is_some(),
-        is_on_link: traffic.iter().all(|traffic| tartan_paths::are_on_link(own, peer, traffic.family)),
+        // Calico does not announce the blocks of VXLAN pools.
+        uses_bgp: network.bgp.is_some() && !(peer.id.runs_calico() && is_on_link),
+        is_on_link,
         direct_sources: Family::ALL
             .into_iter()
             .filter_map(|family| uplink_source(network, own, family))

@@ -40,7 +40,7 @@ pub use crate::lookups::{local_pod_at, lookup_clients, trusted_resolvers};
 pub use crate::networks::conflict::{conflicts, pool_conflict};
 pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};
 pub use crate::paths::encryption::shared_key;
-pub use crate::paths::probe_targets::{packet_sizes, probe_targets, tunnel_devices};
+pub use crate::paths::probe_targets::{packet_sizes, probe_targets, tunnel_devices, unprobed_peers};
 pub use crate::paths::sleeve_setup::sleeve_setup;
 pub use crate::paths::wireguard::wireguard_peers;
 pub use crate::paths::{

@@ -45,8 +45,8 @@ pub enum Update {
     Lookups(crate::LookupHandle),
     /// The labels of a Node that runs no agent because it has not migrated yet, or `None` if it is no such Node any more.
     UnmigratedNode(NodeName, Option<BTreeMap<String, String>>),
-    /// The block and the Node of Calico's BlockAffinity with this name, or `None` if it was deleted.
-    CalicoBlock(String, Option<(Cidr, NodeName)>),
+    /// The block and the Node of Calico's IPAMBlock with this name, or `None` if it was deleted.
+    CalicoBlock(String, Option<(Cidr, Option<NodeName>)>),
     /// The host's DNS resolvers that containers can reach, in the host's order.
     Resolvers(Vec<IpAddr>),
     /// The labels from this node's configuration.

@@ -92,7 +92,7 @@ codes! {
         PoolOutsidePodCidrs, PoolOverlapsRoute, ProfileMissing, ProxyDoesNotAsk, PublishedPortInUse,
         KubeProxyRulesLeft, KubeProxyRunning, LoadBalancerAnsweredTwice, LoadBalancerAtRisk, LoadBalancerNotAnswered,
         NodesLackServices, ServiceHostSetupFailed, ServiceNotServed,
-        RangeFull, RecountWaits, RunsFlannel, SleevePortShut, TierMissing, UnderlayNeedsChecksum,
+        RangeFull, RecountWaits, RunsCalico, RunsFlannel, SleevePortShut, TierMissing, UnderlayNeedsChecksum,
         UnusedObjectNotUnderstood,
         HostRuleBypassed, HostRuleOnlyForDocker, PolicyBypassed, SavedRulesetHasTartan,
         NodesLackNodeKeys, PasswordUnused, StoreWithoutTls, WireGuardUnavailable,

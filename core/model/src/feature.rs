@@ -3,7 +3,7 @@
 use crate::Node;
 
 /// The generation (version number) of the object kinds and features that this release supports. Each node publishes it.
-pub const KNOWN_KINDS: u32 = 12;
+pub const KNOWN_KINDS: u32 = 13;
 
 /// A capability that agents of some releases lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +52,8 @@ pub enum Feature {
     ExtendedServiceLabels,
     /// The node does not assign the fixed addresses of other nodes' stopped containers.
     FixedAddresses,
+    /// `spec.ignorePodCIDRs`.
+    IgnorePodCidrs,
 }
 
 impl Feature {
@@ -77,6 +79,7 @@ impl Feature {
             Feature::LookupRenewal => 10,
             Feature::ExtendedLoadBalancers => 11,
             Feature::DockerUserRules | Feature::ExtendedServiceLabels | Feature::FixedAddresses => 12,
+            Feature::IgnorePodCidrs => 13,
         }
     }
 

@@ -18,6 +18,7 @@ mod node;
 mod order;
 mod pool;
 mod port_block;
+mod previous_network;
 mod protocol;
 mod service_role;
 mod sleeve;
@@ -49,6 +50,7 @@ pub use pool::{
     MAX_RESERVATIONS, MIN_BLOCK_ADDRESSES, MIN_POOL_ADDRESSES, Pool, PoolAccess, PoolError, Reservation,
 };
 pub use port_block::PortBlock;
+pub use previous_network::PreviousDaemon;
 pub use protocol::{InvalidProtocol, ProtocolNumber};
 pub use service_role::{
     KEEP_CLIENT_LABEL, Replica, SERVICE_LABEL, SERVICE_NETWORK_LABEL, SERVICE_PORTS_LABEL,

@@ -60,18 +60,19 @@ pub struct Node {
 }
 
 impl Node {
-    /// The suffix of the IDs that represent flannel nodes during a migration. The first six bytes of such an ID are the MAC
-    /// address of the node's tunnel device.
-    pub const FLANNEL_ID: [u8; 10] = *b"of flannel";
+    /// Returns true if the node still runs flannel or Calico instead of an agent.
+    pub fn is_unmigrated(&self) -> bool {
+        self.id.previous_daemon().is_some()
+    }
 
-    /// Returns true if the node runs flannel instead of an agent.
-    pub fn runs_flannel(&self) -> bool {
-        self.id.bytes().ends_with(&Node::FLANNEL_ID)
+    /// Returns true if the node runs Calico, and has no address of its own in the pod network.
+    pub fn is_calico_without_tunnel(&self) -> bool {
+        self.id.runs_calico() && self.loans.is_none()
     }
 
     /// Returns true if the node's agent can authenticate without a password.
     pub fn supports_node_keys(&self) -> bool {
-        self.supports(Feature::NodeKeys) && !self.runs_flannel()
+        self.supports(Feature::NodeKeys) && !self.is_unmigrated()
     }
 
     /// Returns the public keys that the node publishes.

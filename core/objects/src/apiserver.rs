@@ -8,6 +8,8 @@
 mod block;
 mod endpoints;
 mod fail_closed;
+mod ipam_block;
+pub mod migration;
 mod node;
 mod served;
 mod state;
@@ -22,6 +24,7 @@ use crate::meta::nullable;
 pub use block::{AddressBlock, AddressBlockKind, AddressBlockSpec};
 pub use endpoints::{EndpointEntry, MAX_LABEL_BYTES, NodeEndpoints, NodeEndpointsKind};
 pub use fail_closed::fail_closed_object;
+pub use ipam_block::IpamBlock;
 pub use node::{KubeNode, KubeNodeSpec};
 pub use served::{fail_closed_policy, read, read_pod};
 pub use state::{NodeState, NodeStateKind, NodeStateSpec};

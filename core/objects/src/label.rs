@@ -141,6 +141,24 @@ pub struct LabelSelector {
     pub match_expressions: Vec<Requirement>,
 }
 
+impl LabelSelector {
+    /// Returns true if the selector matches an object. `value_of` returns the value of one of the object's labels.
+    pub fn matches<'a>(&self, value_of: impl Fn(&str) -> Option<&'a str>) -> bool {
+        let holds = |requirement: &Requirement| {
+            let value = value_of(requirement.key.as_str());
+            let is_listed = requirement.values.iter().any(|listed| Some(listed.as_str()) == value);
+            match requirement.operator {
+                Operator::In => is_listed,
+                Operator::NotIn => !is_listed,
+                Operator::Exists => value.is_some(),
+                Operator::DoesNotExist => value.is_none(),
+            }
+        };
+        self.match_labels.iter().all(|(key, value)| value_of(key.as_str()) == Some(value.as_str()))
+            && self.match_expressions.iter().all(holds)
+    }
+}
+
 /// A condition on one label: an element of `matchExpressions`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, try_from = "WrittenRequirement")]

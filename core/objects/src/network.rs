@@ -194,6 +194,10 @@ pub struct Spec {
     /// every network has it. Default: a new network gets `true`; a network that was stored without this key uses `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub docker_user_rules: Option<bool>,
+    /// Whether Kubernetes nodes claim blocks anywhere in the pools, as Calico does, instead of using their `podCIDRs`. Only then
+    /// can they share a pool with Calico's nodes. Default: `false`.
+    #[serde(rename = "ignorePodCIDRs", skip_serializing_if = "Option::is_none")]
+    pub ignore_pod_cidrs: Option<bool>,
     /// `both` or `fromRules`: the directions that a policy of `crd.projectcalico.org/v1` isolates if it has no `types`
     /// (docs/guides/moving-from-calico.md#policies-without-types). `both` applies once every network has it.
     /// Default: a new network gets `both`; a network that was stored without this key uses `fromRules`.
@@ -399,6 +403,8 @@ pub struct Network {
     pub announce_on_all_interfaces: bool,
     /// True if all rules in `DOCKER-USER` apply to pods.
     pub docker_user_rules: bool,
+    /// True if nodes claim blocks although Kubernetes assigns `podCIDRs`.
+    pub ignore_pod_cidrs: bool,
     /// Whether nodes may forward established flows through the BPF flow cache.
     pub fast_path: FastPath,
     /// True if nodes record the pods' connections in the flow log.
@@ -514,6 +520,7 @@ impl ClusterNetwork {
             lookup_renewal: spec.lookup_renewal.unwrap_or_default(),
             announce_on_all_interfaces: spec.announce_on_all_interfaces.unwrap_or_default(),
             docker_user_rules: spec.docker_user_rules.unwrap_or_default(),
+            ignore_pod_cidrs: spec.ignore_pod_cidrs.unwrap_or_default(),
             fast_path: spec.fast_path.unwrap_or_default(),
             flow_log: spec.flow_log.unwrap_or_default(),
             node_source_address: spec.node_source_address.unwrap_or_default(),

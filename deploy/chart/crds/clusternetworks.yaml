@@ -326,6 +326,9 @@ spec:
               dockerUserRules:
                 description: Whether all rules in Docker's chain DOCKER-USER apply to pods. A new network gets true.
                 type: boolean
+              ignorePodCIDRs:
+                description: Whether nodes claim blocks anywhere in the pools, as Calico does, instead of using their podCIDRs.
+                type: boolean
               nodeSourceAddress:
                 description: The address from which nodes connect to pods on the path direct. A network without a value uses block.
                 type: string

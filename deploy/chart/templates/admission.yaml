@@ -34,6 +34,11 @@ spec:
       operations: [UPDATE]
       resources: [nodes/status]
       scope: "*"
+    - apiGroups: [crd.projectcalico.org]
+      apiVersions: ["*"]
+      operations: [CREATE, UPDATE, DELETE]
+      resources: [ipamblocks, blockaffinities]
+      scope: "*"
     - apiGroups: [coordination.k8s.io]
       apiVersions: [v1]
       operations: [CREATE, UPDATE, DELETE]
@@ -71,6 +76,11 @@ spec:
     message: an agent may change only the AddressBlocks of its own node
     reason: Forbidden
   - expression: >-
+      (variables.resource != 'blockaffinities' || variables.versions.all(it, it.spec.node == variables.node)) &&
+      (variables.resource != 'ipamblocks' || variables.versions.all(it, it.spec.affinity == 'host:' + variables.node))
+    message: an agent may change Calico's blocks only for its own node
+    reason: Forbidden
+  - expression: >-
       variables.resource != 'leases' || variables.versions.all(it, it.metadata.name == 'tartan-load-balancer' ||
       it.metadata.?ownerReferences.orValue([]).exists(owner, owner.name == variables.node))
     message: an agent may change only the Leases of its own node
@@ -100,10 +110,11 @@ spec:
         a.metadata.all(key, key in ['annotations', 'managedFields', 'resourceVersion'] ||
           key in b.metadata && a.metadata[key] == b.metadata[key]) &&
         a.metadata.?annotations.orValue({}).all(key, key.startsWith('flannel.alpha.coreos.com/') ||
+          key.matches('^projectcalico[.]org/(IPv[46](Address|VXLANTunnelAddr)|VXLANTunnelMACAddr(V6)?)$') ||
           key in b.metadata.?annotations.orValue({}) && a.metadata.annotations[key] == b.metadata.annotations[key]) &&
         a.status.all(key, key == 'conditions' || key in b.status && a.status[key] == b.status[key]) &&
         a.status.?conditions.orValue([]).all(it, it.type == 'NetworkUnavailable' || it in b.status.?conditions.orValue([]))))
-    message: an agent may change only the condition NetworkUnavailable and flannel's annotations of its Node
+    message: an agent may change only the condition NetworkUnavailable and the previous network's annotations of its Node
     reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -47,9 +47,9 @@ rules:
 - apiGroups: [networking.k8s.io]
   resources: [servicecidrs]
   verbs: [get, list, watch]
-# To stay out of the blocks of nodes that still run Calico.
+# To find the blocks of nodes that still run Calico.
 - apiGroups: [crd.projectcalico.org]
-  resources: [blockaffinities]
+  resources: [blockaffinities, ipamblocks]
   verbs: [get, list, watch]
 - apiGroups: [policy.networking.k8s.io]
   resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies]
@@ -103,7 +103,7 @@ rules:
   resources: [apiservices]
   resourceNames: [v3.projectcalico.org]
   verbs: [get, list, watch]
-# To set the condition NetworkUnavailable, and the annotations that flannel nodes read.
+# To set the condition NetworkUnavailable, and the annotations that flannel and Calico read during a migration.
 - apiGroups: [""]
   resources: [nodes/status]
   verbs: [patch]
@@ -292,7 +292,7 @@ spec:
             - matchExpressions:
               - {key: kubernetes.io/os, operator: In, values: [linux]}
               # Keeps the agent off a node, for example during migration from another network.
-              - {key: tartan.dev/agent, operator: NotIn, values: [disabled]}
+              - {key: tartan.dev/agent, operator: NotIn, values: [disabled, stopped]}
       initContainers:
       - name: install-cni
         image: {{ toJson .Values.image }}

@@ -73,7 +73,7 @@ pub use neighbor_frames::{Heard, NeighborSockets};
 pub use netns::NetnsError;
 pub use nft::{Batch, ForeignLimit, Nftables, dropping_input_chains};
 pub use packet::PacketSocket;
-pub use previous_network::{PreviousNetwork, remove_kube_proxy_rules};
+pub use previous_network::{HandBack, PreviousNetwork, remove_kube_proxy_rules};
 pub use route_lookup::RouteMatch;
 pub use rtnl::{Dump, Message, Messages, Refused, Request, Rtnl};
 pub use tartan_bpf::{BpfError, CacheUsage, CachedBytes, Denied, FOLDER as PROGRAMS, Pins};

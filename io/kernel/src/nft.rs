@@ -11,6 +11,7 @@ mod eviction;
 mod fields;
 mod foreign;
 mod foreign_nat;
+pub(crate) mod ip_sets;
 mod limits;
 mod listen;
 mod policy;

@@ -1,19 +1,26 @@
-//! Finds and removes the links, routes and rules of flannel or Canal on a node that migrates to Tartan.
+//! Finds and removes the links, routes and rules of flannel, Canal or Calico on a node that migrates to Tartan.
+
+mod hand_back;
+mod routes;
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use netlink_packet_route::route::RouteProtocol;
 use tartan_dataplane::{LeftoverPass, leftover_passes};
 use tartan_model::{Cidr, Family};
 
-use crate::nft::{self, previous_network};
+use crate::nft::{self, ip_sets, previous_network};
 use crate::read::{LinkInfo, interface_address};
 use crate::{KernelError, Nftables, Refused, Request, Rtnl, tables, write};
+pub use hand_back::HandBack;
+use routes::{FELIX, MainRoute, TARTAN};
 
-/// The names of flannel's tunnel devices, up to the VNI.
-const TUNNELS: [&str; 2] = ["flannel.", "flannel-v6."];
+/// The names of the tunnel devices. flannel appends the VNI.
+const TUNNELS: [&str; 4] = ["flannel.", "flannel-v6.", "vxlan.calico", "vxlan-v6.calico"];
+/// The prefixes of Felix's IP sets.
+const IP_SETS: [&str; 2] = ["cali4", "cali6"];
 /// The bridge of flannel's pods. Other CNI configurations use the same name.
 const BRIDGE: &str = "cni0";
-/// The prefix of the host interfaces of Canal's pods.
+/// The prefix of the host interfaces of Calico's and Canal's pods.
 const ROUTED_PODS: &str = "cali";
 
 /// The kernel objects of the previous network in the calling thread's network namespace.
@@ -26,6 +33,8 @@ pub struct PreviousNetwork {
     requests: Vec<(String, Request)>,
     /// The number of pods that are still attached.
     pub pods: usize,
+    /// True if BIRD has installed a default route.
+    pub has_learned_default_route: bool,
     /// The firewalls that let pod traffic pass only because of the network's rules.
     pub passes: Vec<LeftoverPass>,
 }
@@ -39,7 +48,7 @@ impl PreviousNetwork {
         let (mut rtnl, mut nft) = (Rtnl::open()?, Nftables::open()?);
         let dump = rtnl.dump(&tables::links())?;
         let links: Vec<LinkInfo> = dump.messages().filter_map(|message| LinkInfo::read(&message)).collect();
-        let (mut with_pod_address, mut routes) = (Vec::new(), Vec::new());
+        let mut with_pod_address = Vec::new();
         for family in Family::ALL {
             for message in rtnl.dump(&tables::addresses(family))?.messages() {
                 if let Ok(RouteNetlinkMessage::NewAddress(found)) = message.parse()
@@ -49,10 +58,22 @@ impl PreviousNetwork {
                     with_pod_address.push(found.header.index);
                 }
             }
-            // flanneld sets no protocol on its routes, which makes them `boot`.
-            let dump = tables::dump_routes(&mut rtnl, family, Some(RouteProtocol::Boot))?;
-            routes.extend(dump.messages().filter_map(|message| route_removal(message.parse().ok()?, ranges)));
         }
+        let routes = MainRoute::all(&mut rtnl)?;
+        let is_leftover = |route: &&MainRoute| match route.protocol() {
+            // flanneld, and Felix for its tunnel, set no protocol, which makes their routes `boot`.
+            RouteProtocol::Boot | FELIX => route.is_within(ranges),
+            // The node may depend on a route from a router, so that stays until the agent has learned it too.
+            RouteProtocol::Bird => {
+                route.is_within(ranges)
+                    || routes
+                        .iter()
+                        .any(|own| own.protocol() == TARTAN && own.destination == route.destination)
+            }
+            _ => false,
+        };
+        let mut requests: Vec<_> =
+            routes.iter().filter(is_leftover).map(|route| (route.to_string(), route.removal())).collect();
         let bridge =
             links.iter().find(|link| link.name.as_str() == BRIDGE && with_pod_address.contains(&link.index));
         let is_pod = |link: &&LinkInfo| {
@@ -63,12 +84,15 @@ impl PreviousNetwork {
             links.iter().filter(|link| TUNNELS.iter().any(|name| link.name.as_str().starts_with(name)));
         let removal =
             |link: &LinkInfo| (format!("link {}", link.name), write::remove_link(link.index).request);
-        routes.extend(links.iter().filter(is_pod).chain(tunnels).chain(bridge).map(removal));
+        requests.extend(links.iter().filter(is_pod).chain(tunnels).chain(bridge).map(removal));
         Ok(PreviousNetwork {
             rules: previous_network::plan(&mut nft, names)?,
             passes: leftover_passes(&nft::foreign_chains(&mut nft)?, ranges),
             pods: links.iter().filter(is_pod).count(),
-            requests: routes,
+            has_learned_default_route: routes
+                .iter()
+                .any(|route| route.protocol() == RouteProtocol::Bird && route.destination.length() == 0),
+            requests,
             rtnl,
             nft,
         })
@@ -99,6 +123,24 @@ impl PreviousNetwork {
         }
         Ok(())
     }
+
+    /// Destroys Felix's IP sets, and describes them. The kernel releases a set only some time after its last rule was removed. A
+    /// set that is still in use stays, as with rules in `iptables-legacy`.
+    ///
+    /// # Errors
+    /// Fails if the sets cannot be listed.
+    pub fn remove_ip_sets() -> Result<Vec<String>, KernelError> {
+        let mut socket = Nftables::open()?;
+        let mut removed = Vec::new();
+        for name in ip_sets::names(&mut socket)? {
+            if IP_SETS.iter().any(|prefix| name.starts_with(prefix))
+                && ip_sets::destroy(&mut socket, &name).is_ok()
+            {
+                removed.push(format!("IP set {name}"));
+            }
+        }
+        Ok(removed)
+    }
 }
 
 /// Deletes kube-proxy's tables, chains and rules from nftables in one transaction, and returns their number.
@@ -114,27 +156,4 @@ pub fn remove_kube_proxy_rules() -> Result<usize, KernelError> {
         }
         None => Ok(rules.descriptions.len()),
     }
-}
-
-/// Returns the request that deletes a route, if it leads into the pods' ranges.
-fn route_removal(message: RouteNetlinkMessage, ranges: &[Cidr]) -> Option<(String, Request)> {
-    let RouteNetlinkMessage::NewRoute(route) = message else { return None };
-    let address = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some((*address).into()),
-        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some((*address).into()),
-        _ => None,
-    });
-    let destination = Cidr::containing(address?, route.header.destination_prefix_length)?;
-    if route.header.protocol != RouteProtocol::Boot || !ranges.iter().any(|range| range.covers(&destination))
-    {
-        return None;
-    }
-    let mut removal = RouteMessage::default();
-    removal.header = route.header;
-    // The kernel sets these flags in dumps but rejects them in requests.
-    removal.header.flags = Default::default();
-    let identifies =
-        |it: &RouteAttribute| matches!(it, RouteAttribute::Destination(_) | RouteAttribute::Priority(_));
-    removal.attributes.extend(route.attributes.into_iter().filter(identifies));
-    Some((format!("route {destination}"), Request::new(RouteNetlinkMessage::DelRoute(removal), 0)))
 }

@@ -43,8 +43,8 @@ pub struct Resource {
     namespace: Option<String>,
     /// The field or label selector, as a URL query parameter.
     selector: Option<String>,
-    /// The selector as a JSON pointer (RFC 6901) and the value required there, for checking objects locally.
-    selected: Option<(String, String)>,
+    /// The selector as a JSON pointer (RFC 6901) and the values allowed there, for checking objects locally.
+    selected: Option<(String, Vec<String>)>,
     is_metadata_only: bool,
     /// The API in which an extension API server stores the objects.
     pub(crate) storage: Option<&'static str>,
@@ -99,7 +99,7 @@ impl Resource {
     #[must_use]
     pub fn with_field(mut self, field: &str, value: &str) -> Resource {
         self.selector = Some(format!("fieldSelector={}", encode(&format!("{field}={value}"))));
-        self.selected = Some((format!("/{}", field.replace('.', "/")), value.into()));
+        self.selected = Some((format!("/{}", field.replace('.', "/")), vec![value.into()]));
         self
     }
 
@@ -107,7 +107,16 @@ impl Resource {
     #[must_use]
     pub fn with_label(mut self, label: &str, value: &str) -> Resource {
         self.selector = Some(format!("labelSelector={}", encode(&format!("{label}={value}"))));
-        self.selected = Some((format!("/metadata/labels/{}", label.replace('/', "~1")), value.into()));
+        self.selected = Some((format!("/metadata/labels/{}", label.replace('/', "~1")), vec![value.into()]));
+        self
+    }
+
+    /// Selects only the objects that have this label with one of these values.
+    #[must_use]
+    pub fn with_label_in(mut self, label: &str, values: Vec<String>) -> Resource {
+        self.selector =
+            Some(format!("labelSelector={}", encode(&format!("{label} in ({})", values.join(",")))));
+        self.selected = Some((format!("/metadata/labels/{}", label.replace('/', "~1")), values));
         self
     }
 
@@ -145,8 +154,8 @@ impl Resource {
 
     /// Returns true if an object matches the selector, or if there is no selector.
     pub(crate) fn has(&self, object: &Value) -> bool {
-        let is_value = |(place, value): &(String, String)| {
-            object.pointer(place).and_then(Value::as_str) == Some(value.as_str())
+        let is_value = |(place, values): &(String, Vec<String>)| {
+            object.pointer(place).is_some_and(|found| values.iter().any(|value| found == value))
         };
         self.selected.as_ref().is_none_or(is_value)
     }

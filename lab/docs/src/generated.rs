@@ -26,11 +26,14 @@ pub fn documented_fields(path: &str, name: &str) -> Vec<DocumentedKey> {
 fn fields_in(source: &str, name: &str) -> Vec<DocumentedKey> {
     let (_, body) = source.split_once(&format!("struct {name} {{\n")).expect("the struct");
     let (mut keys, mut comment) = (Vec::new(), Vec::new());
+    let mut renamed = None;
     for line in body.lines().map(str::trim).take_while(|line| *line != "}") {
         if let Some(text) = line.strip_prefix("///") {
             comment.push(text.trim());
+        } else if let Some(rest) = line.strip_prefix("#[serde(rename = \"") {
+            renamed = rest.split('"').next().map(String::from);
         } else if let Some((field, _)) = line.split_once(": ").filter(|_| !line.starts_with(['#', '/'])) {
-            let name = in_camel_case(field.trim_start_matches("pub "));
+            let name = renamed.take().unwrap_or_else(|| in_camel_case(field.trim_start_matches("pub ")));
             keys.push(DocumentedKey { name, comment: std::mem::take(&mut comment).join(" ") });
         }
     }

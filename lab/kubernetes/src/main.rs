@@ -57,6 +57,14 @@ enum Verb {
         #[arg(long, default_value = "kubernetes")]
         name: LabName,
     },
+    /// Cut a node's power, and boot it again
+    Reboot {
+        /// The cluster's name
+        #[arg(long, default_value = "kubernetes")]
+        name: LabName,
+        /// The node's name
+        node: String,
+    },
     /// Make the API server unreachable, slow or faulty for agents; without flags, clear all faults
     Fault {
         /// The cluster's name
@@ -132,14 +140,21 @@ fn run(verb: Verb) -> Result<()> {
             println!("{name} {}", if was_up { "is down" } else { "was not up" });
             Ok(())
         }
+        Verb::Reboot { name, node } => {
+            let cluster = find(&name)?;
+            let found = cluster.all_nodes().into_iter().find(|it| it.name() == node);
+            cluster.reboot(&found.ok_or_else(|| Usage(format!("{name} has no node {node}")))?)
+        }
         Verb::Fault { name, flags } => {
-            let cluster = Cluster::find(&name, &Cache::of_user()?);
-            let cluster = cluster.ok_or_else(|| Usage(format!("{name} is not up")))?;
-            Proxy::at(&cluster.control().folder()).set(flags.into()).map(drop)
+            Proxy::at(&find(&name)?.control().folder()).set(flags.into()).map(drop)
         }
         Verb::Conformance(flags) => conformance::run(&flags),
         Verb::Proxy { listen, server, folder } => proxy::serve::run(listen, server, &folder),
     }
+}
+
+fn find(name: &LabName) -> Result<Cluster> {
+    Ok(Cluster::find(name, &Cache::of_user()?).ok_or_else(|| Usage(format!("{name} is not up")))?)
 }
 
 fn up(name: &LabName, bare: bool, options: Options, flags: &[String]) -> Result<()> {

@@ -225,8 +225,11 @@ const ROWS: &[Row] = &[
     row("borrowing-kubernetes", "three nodes fill a pool of one block on Kubernetes, beside an older agent")
         .of("api", "three_nodes_fill_one_block_")
 .needs(|root| image(root).and_then(|()| releases::run(root))),
-    row("migration", "three nodes move from flannel and one moves back under probes; then the preset changes, and nodes reboot")
-        .of("installs", "migration::")
+    row("migration", "three nodes move from stand-ins for flannel, Canal and Calico, and one moves back, under probes and a webhook")
+        .of("installs", "migration::nodes_move_")
+        .needs(image),
+    row("migration-interrupted", "a move and an undo are interrupted after each step, and continue in either direction")
+        .of("installs", "migration::interrupted_")
         .needs(image),
     row("older-agents", "agents of commits 54023dff and 24696540 run in a new network of each preset, with SQLite, etcd and gossip")
         .of("releases", "older_agents_")

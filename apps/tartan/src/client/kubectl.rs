@@ -71,6 +71,14 @@ impl Kubectl {
         let mut list = self.get(words)?;
         Ok(list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default())
     }
+
+    /// Lists the objects of a kind in all namespaces. There are none if the cluster lacks the kind.
+    pub(crate) fn list_all(&self, kind: &str) -> Result<Vec<Value>, Failure> {
+        match self.list(&[kind, "--all-namespaces"]) {
+            Err(failure) if failure.message.contains("doesn't have a resource type") => Ok(Vec::new()),
+            listed => listed,
+        }
+    }
 }
 
 /// Returns the text at a JSON pointer.

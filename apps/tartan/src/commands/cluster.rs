@@ -6,6 +6,7 @@ mod helper_pod;
 mod migrate;
 mod relay;
 mod uninstall;
+mod wait;
 
 pub(crate) use bundle::bundle;
 pub(crate) use migrate::migrate;

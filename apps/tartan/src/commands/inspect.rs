@@ -120,7 +120,8 @@ pub(crate) fn nodes(shared: &Shared) -> Result<()> {
         let running: BTreeSet<&str> = agents.iter().map(|agent| agent.node.as_str()).collect();
         for node in rows.iter_mut().filter(|node| !running.contains(node.name.as_str())) {
             node.state = HealthState::Unknown;
-            node.conditions.retain(|condition| condition.code == Code::RunsFlannel.as_str());
+            let unmigrated = [Code::RunsFlannel, Code::RunsCalico].map(Code::as_str);
+            node.conditions.retain(|condition| unmigrated.contains(&condition.code.as_str()));
             node.conditions.extend(
                 absent.get(node.name.as_str()).map(|reason| not_running(format!("{NO_AGENT}: {reason}"))),
             );

@@ -24,7 +24,7 @@ const RESTRICTING: [(&str, &str, &str); 7] = [
 ];
 
 /// Real kinds with names that look like typing mistakes.
-const LOOKALIKES: [&str; 2] = ["BFDConfiguration", "IPAMConfig"];
+const LOOKALIKES: [&str; 1] = ["BFDConfiguration"];
 
 /// Returns the replacement for a policy kind that Tartan does not enforce; None if the kind is no such policy.
 pub(crate) fn replacement(api_version: Option<&str>, kind: &str) -> Option<&'static str> {

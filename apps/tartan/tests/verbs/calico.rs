@@ -121,7 +121,7 @@ fn an_installation_is_enough() {
         import(&[installation.clone(), object("FelixConfiguration", "default", "{vxlanPort: 4790}")]);
     let expected = json!({
         "preset": "calico", "pools": [{"cidr": "10.48.0.0/21", "blockSize": 26}], "fabric": "overlay", "paths": ["vxlan"],
-        "vxlan": {"vni": 1, "port": 4790}, "masquerade": true, "mtu": 1400, "egressToNode": "policy", "nodeSourceAddress": "uplink",
+        "vxlan": {"vni": 4096, "port": 4790}, "masquerade": true, "mtu": 1400, "egressToNode": "policy", "nodeSourceAddress": "uplink",
     });
     assert_eq!(spec, expected);
     assert!(

@@ -29,7 +29,7 @@ pub(super) fn reason(
         let peer = world.peers.get(node);
         let has_password = match peer {
             None => Some(installation.has_password()),
-            Some(peer) if peer.runs_flannel() => Some(false),
+            Some(peer) if peer.is_unmigrated() => Some(false),
             Some(peer) => peer.health.as_ref().map(|health| health.has_password),
         };
         let is_reached = world.decide(&Scope::Peer(*node)).conditions.is_empty();
@@ -45,16 +45,16 @@ pub(super) fn reason(
         outages(&|node| NodeFacts { is_reached: true, ..facts(node) }).into_iter().filter(is_password);
     let others = outages(&facts).into_iter().filter(|outage| !is_password(outage));
     let outages = passwords.chain(others).map(|outage| outage.message);
-    let outages: Vec<String> = outages.chain(flannel_outage(world, old, new)).collect();
+    let outages: Vec<String> = outages.chain(migration_outage(world, old, new)).collect();
     (!outages.is_empty())
         .then(|| format!("the change {}{}", outages.join(". It "), missing_protections(old, new)))
 }
 
-/// Returns a description of the outage if the VXLAN settings change while some nodes still run flannel.
-fn flannel_outage(world: &World, old: &Network, new: &Network) -> Option<String> {
-    let nodes = Names::of(world.peers.iter().filter(|peer| peer.runs_flannel()).map(|peer| &peer.name));
+/// Returns a description of the outage if the VXLAN settings change while some nodes have not migrated.
+fn migration_outage(world: &World, old: &Network, new: &Network) -> Option<String> {
+    let nodes = Names::of(world.peers.iter().filter(|peer| peer.is_unmigrated()).map(|peer| &peer.name));
     (old.vxlan != new.vxlan && nodes.count() > 0)
-        .then(|| format!("would cut traffic to nodes that still run flannel ({nodes}), unless flannel has the same spec.vxlan"))
+        .then(|| format!("would cut traffic to nodes that have not migrated ({nodes}), unless their network has the same spec.vxlan"))
 }
 
 /// Returns a message suffix that lists the security features that the new version enables and the old one lacks.

@@ -189,8 +189,8 @@ fn kubernetes_warnings(world: &World, out: &mut Conditions) {
     for (given, pool) in query::unused_pod_cidrs(world) {
         let message = format!(
             "pods get addresses from {pool}, but the cluster assigns this node {given} (podCIDRs): kube-proxy may \
-             hide the client address of Service traffic, so that policies deny it; set `pools` to the range of \
-             the whole cluster: kubectl edit clusternetwork {NETWORK}"
+             hide the client address of Service traffic, so that policies deny it; set `pools` or the IPPools to the range of \
+             the whole cluster, or `ignorePodCIDRs: true` if kube-proxy's clusterCIDR contains the pool: kubectl edit clusternetwork {NETWORK}"
         );
         out.add(Code::PoolOutsidePodCidrs, message);
     }

@@ -43,6 +43,7 @@ pub(crate) struct Prober {
     start: Instant,
     /// Each network's maximum packet size when the targets were last set.
     sizes: Vec<Option<Mtu>>,
+    unprobed: Vec<NodeId>,
     paths: PeerPaths,
     unreachable: Unreachable,
     health_log: PeerLog,
@@ -64,6 +65,7 @@ impl Prober {
             id,
             start: now,
             sizes: Vec::new(),
+            unprobed: Vec::new(),
             paths: PeerPaths::default(),
             unreachable: Unreachable::default(),
             health_log: PeerLog::new(now),
@@ -175,14 +177,16 @@ impl Prober {
         self.paths.has(peer)
     }
 
-    /// Updates all probe targets if a network's maximum packet size has changed. Such a change does not cause the
-    /// peers' desired state to be recomputed.
-    pub(crate) fn update_sizes(&mut self, world: &World, now: Instant) {
+    /// Updates all probe targets if a network's maximum packet size has changed, or the set of peers that deny probes. Such a
+    /// change does not cause the peers' desired state to be recomputed.
+    pub(crate) fn refresh_targets(&mut self, world: &World, now: Instant) {
         let sizes = query::packet_sizes(world);
-        if sizes == self.sizes {
+        let unprobed = query::unprobed_peers(world);
+        if sizes == self.sizes && unprobed == self.unprobed {
             return;
         }
         self.sizes = sizes;
+        self.unprobed = unprobed;
         for scope in world.peers.iter().map(|peer| Scope::Peer(peer.id)) {
             self.set_targets(&scope, &world.decide(&scope), world, now);
         }

@@ -12,6 +12,9 @@ impl Monitored for Prober {
         if !out.includes(Severity::Warning) {
             return;
         }
+        let message =
+            "it has not migrated, and is not probed, because a host policy denies pings from the pod network";
+        out.add_peers(world, &self.unprobed, |_| Some(Report::new(Code::RunsCalico, message)));
         let answers = |peer: &NodeId| self.engine().health(peer) == Health::Works;
         let is_behind_nat =
             |id: &NodeId| world.peers.get(id).and_then(|peer| query::blocked_by_nat(world, peer)).is_some();

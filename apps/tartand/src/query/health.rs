@@ -104,12 +104,10 @@ impl<'a> ClusterHealth<'a> {
     /// Returns the state and the conditions of a node, for `tartan nodes`.
     pub(crate) fn of_node(&self, node: &NodeId) -> (HealthState, Vec<ConditionRow>) {
         let own = (*node == self.view.state.world().local.id()).then(|| self.own_conditions());
-        if self.view.state.world().peers.get(node).is_some_and(Node::runs_flannel) {
-            let row = ConditionRow {
-                code: Code::RunsFlannel.to_string(),
-                message: "it still runs flannel".into(),
-                count: 1,
-            };
+        if let Some(daemon) = node.previous_daemon() {
+            let code = if node.runs_calico() { Code::RunsCalico } else { Code::RunsFlannel };
+            let row =
+                ConditionRow { code: code.to_string(), message: format!("it still runs {daemon}"), count: 1 };
             return (HealthState::Unknown, vec![row]);
         }
         let is_connected = self.view.is_connected(self.members.is_some());

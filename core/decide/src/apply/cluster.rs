@@ -89,6 +89,10 @@ pub(super) fn set_node(world: &mut World, id: NodeId, new: Option<Node>) -> Effe
     }
     let is_local = id == world.local.id();
     let mut scopes = BTreeSet::from([if is_local { Scope::Node } else { Scope::Peer(id) }]);
+    if id.runs_calico() {
+        // Probes to the peer may be exempt from masquerading.
+        scopes.insert(Scope::Node);
+    }
     world.policy.invalidate_addresses();
     for node in old.iter().chain(&new) {
         world.policy.invalidate_hosts(node.name.as_str());

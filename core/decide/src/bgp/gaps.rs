@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use tartan_model::{Name, Names, Node, NodeId, NodeName};
 use tartan_objects::calico::{self, BgpFilter, BgpPeerSpec, CalicoNode, GLOBAL, ObjectSelector, PeerAddress};
-use tartan_objects::object::ObjectKind;
+use tartan_objects::object::{Object, ObjectKind};
 use thiserror::Error;
 
 use super::session_address;
@@ -107,26 +107,36 @@ pub fn missing_sessions(
     (!missing.is_empty()).then(|| (missing.iter().map(|node| node.id).collect(), condition))
 }
 
-/// Returns the number of pools and reservations that decide LoadBalancer addresses, which needs no BGP.
-fn used_by_services(world: &World) -> usize {
-    let pools = world.objects.all::<calico::IpPool>().filter(|it| it.spec.load_balancer_range().is_some());
-    match pools.count() {
-        count @ 1.. if crate::services::has_services(world) => {
-            count + world.objects.count(ObjectKind::IpReservation)
+/// Returns the objects that have an effect only with BGP.
+fn objects_for_bgp(world: &World) -> Names {
+    let is_for_services = |pool: &calico::IpPool| {
+        pool.spec.load_balancer_range().is_some() && crate::services::has_services(world)
+    };
+    // calico-node creates these objects at every start, even as a part of Canal.
+    let is_created_by_calico = |object: &Object| match object {
+        Object::IpPool(pool) => {
+            ["default-ipv4-ippool", "default-ipv6-ippool"].contains(&pool.metadata.name.as_str())
         }
-        _ => 0,
-    }
+        Object::BgpConfiguration(configuration) => configuration.spec == Default::default(),
+        _ => false,
+    };
+    let needs_bgp = |object: &&Object| match object {
+        Object::IpPool(pool) if is_for_services(pool) => false,
+        Object::IpReservation(_) => !world.objects.all().any(is_for_services),
+        _ => !(world.workloads.reports_own_pods() && is_created_by_calico(object)),
+    };
+    let objects = BGP_ONLY_KINDS.into_iter().flat_map(|kind| world.objects.of_kind(kind));
+    Names::of(objects.filter(needs_bgp).map(|object| format!("{} {}", object.kind(), object.name())))
 }
 
 /// Reports BGP and IPAM objects that have no effect, and BGPPeers that name a missing BGPFilter.
 pub(crate) fn object_warnings(world: &World) -> Vec<Condition> {
-    let all: usize = BGP_ONLY_KINDS.into_iter().map(|kind| world.objects.count(kind)).sum();
-    let count = all - used_by_services(world);
-    if !world.local.in_sync() || world.networks.is_empty() || count == 0 {
+    if !world.local.in_sync() || world.networks.is_empty() {
         return Vec::new();
     }
     if world.networks.iter().all(|network| network.bgp.is_none()) && !world.policy_inputs().speaks_bgp() {
-        return vec![Condition::IdleBgp { count }];
+        let objects = objects_for_bgp(world);
+        return Vec::from_iter((objects.count() > 0).then_some(Condition::IdleBgp { objects }));
     }
     let named = world.objects.all::<calico::BgpPeer>().flat_map(|peer| {
         peer.spec.filters.iter().map(move |filter| (peer.metadata.name.clone(), filter.clone()))

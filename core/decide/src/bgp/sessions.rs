@@ -8,7 +8,7 @@ use std::num::NonZeroU8;
 use tartan_bgp::bfd::Watch;
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
 use tartan_bgp::{Asn, Export};
-use tartan_model::{Cidr, Family, Node, NodeName};
+use tartan_model::{Cidr, Family, Node, NodeName, PreviousDaemon};
 use tartan_objects::calico::{
     self, AsNumber, BgpConfigurationSpec, BgpPeerSpec, GLOBAL, NextHopMode, PeerAddress, RestartTime,
     ReversePeering,
@@ -75,7 +75,9 @@ impl<'a> Sessions<'a> {
                 world.objects.node_labels(node)
             },
         };
-        let others: Vec<BgpNode<'a>> = world.peers.iter().map(bgp_node).collect();
+        let speaks_bgp =
+            |node: &&Node| matches!(node.id.previous_daemon(), None | Some(PreviousDaemon::CalicoWithBgp));
+        let others: Vec<BgpNode<'a>> = world.peers.iter().filter(speaks_bgp).map(bgp_node).collect();
         let has_bfd = world.networks.with_bgp(&world.local).all(|(_, bgp)| bgp.bfd);
         Sessions {
             own: bgp_node(own),
@@ -120,7 +122,14 @@ impl<'a> Sessions<'a> {
             let mut peer = BgpPeer::new(other.settings.asn, MAX_BLOCKS);
             let password = self.configuration.node_mesh_password.as_ref();
             peer.password = password.map(|source| source.secret_key_ref.clone());
-            peer.bfd = self.bfd;
+            peer.bfd = self.bfd.filter(|_| !other.node.is_unmigrated());
+            // The routes to such a peer come from Calico's records. Its BIRD can also announce the kernel's routes to other
+            // nodes, with a higher preference than those nodes do.
+            if other.node.is_unmigrated()
+                && tartan_paths::are_on_link(self.own.node, other.node, Family::Ipv4)
+            {
+                peer.config.import.push(Filters::reject_all().import);
+            }
             let restart_time = self.configuration.node_mesh_max_restart_time.map(RestartTime::seconds);
             peer.config.restart_time = Some(restart_time.unwrap_or(NODE_RESTART_TIME));
             Some((session_address(self.own.node, other.node)?, self.with_common_settings(peer, Some(other))))
@@ -183,7 +192,7 @@ impl<'a> Sessions<'a> {
         let is_reflector = node.is_some_and(|node| node.settings.cluster.is_some());
         let mut peer = BgpPeer::new(asn, if is_reflector { MAX_REFLECTED_PREFIXES } else { MAX_PREFIXES });
         peer.password = spec.password.as_ref().map(|source| source.secret_key_ref.clone());
-        peer.bfd = self.bfd.filter(|_| node.is_some());
+        peer.bfd = self.bfd.filter(|_| node.is_some_and(|other| !other.node.is_unmigrated()));
         peer.config.ttl_security = spec.ttl_security.and_then(NonZeroU8::new);
         peer.config.allowed_own_as = spec.num_allowed_local_as_numbers.unwrap_or_default() as usize;
         peer.config.restart_time = spec.max_restart_time.map(RestartTime::seconds);

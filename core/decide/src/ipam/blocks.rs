@@ -45,7 +45,7 @@ pub enum NoFreeBlock {
     },
     /// The range that Kubernetes assigned to this node overlaps a block of a node that still runs Calico.
     #[error(
-        "Calico has given a part of this node's range {0} (Node spec.podCIDRs) to another node; add a pool with a different range"
+        "Calico has given a part of this node's range {0} (Node spec.podCIDRs) to another node; use `kubectl tartan migrate`, or add a pool with a different range"
     )]
     PodCidrOfCalico(Cidr),
     /// No pool is open to all pods of this node.
@@ -108,7 +108,7 @@ fn obstacles<'a>(world: &'a World, network: &'a Network, is_single: bool) -> imp
         may_contain_loans && *name == network.name && block.size() == 1
     };
     let owned = world.ipam.blocks().filter(move |(name, block, _)| !is_loan(name, block));
-    owned.map(|(_, block, _)| block).chain(world.ipam.calico.in_use())
+    owned.map(|(_, block, _)| block).chain(world.ipam.calico.in_use(network))
 }
 
 fn has_single_addresses(pool: &Pool) -> bool {
@@ -192,7 +192,7 @@ pub(crate) fn next_block(
             choose_block(world, name, pool, &taken(pool).copied().chain(useless).collect())
         }),
     };
-    block.ok_or_else(|| exhausted(world, &pools))
+    block.ok_or_else(|| exhausted(world, network, &pools))
 }
 
 fn choose_block(world: &World, network: &NetworkName, pool: &Pool, taken: &BTreeSet<Cidr>) -> Option<Cidr> {
@@ -202,18 +202,20 @@ fn choose_block(world: &World, network: &NetworkName, pool: &Pool, taken: &BTree
 }
 
 /// Returns the reason why none of these pools has a block for this node.
-fn exhausted(world: &World, pools: &[&Pool]) -> NoFreeBlock {
-    let taken: BTreeSet<Cidr> = world.ipam.taken().chain(world.ipam.calico.in_use()).copied().collect();
+fn exhausted(world: &World, network: &Network, pools: &[&Pool]) -> NoFreeBlock {
+    let taken: BTreeSet<Cidr> =
+        world.ipam.taken().chain(world.ipam.calico.in_use(network)).copied().collect();
     let counts: Vec<BlockCount> = pools.iter().map(|pool| tartan_ipam::count_blocks(pool, &taken)).collect();
     if counts.is_empty() {
         return NoFreeBlock::NoEligiblePool;
     }
-    let is_given = |range: &&Cidr| pools.iter().all(|pool| pool.has_block(range));
+    let is_given =
+        |range: &&Cidr| !network.ignore_pod_cidrs && pools.iter().all(|pool| pool.has_block(range));
     if let Some(range) = world.local.pod_cidrs().iter().find(is_given).copied() {
         let blocks = world.ipam.blocks().map(|(_, block, owner)| (block, owner));
         let mut others = blocks.filter(|held| *held != (&range, &world.local.id()));
         return match others.find(|(block, _)| block.overlaps(&range)) {
-            None if world.ipam.calico.in_use().any(|block| block.overlaps(&range)) => {
+            None if world.ipam.calico.in_use(network).any(|block| block.overlaps(&range)) => {
                 NoFreeBlock::PodCidrOfCalico(range)
             }
             Some((_, owner)) => NoFreeBlock::PodCidrInUse { range, owner: world.peers.name_of(owner) },
@@ -336,7 +338,8 @@ pub fn pool_blocks(world: &World) -> Vec<PoolBlocks> {
     for network in world.networks.iter() {
         let reserved = world.networks.reserved_ranges(&network.name);
         for pool in network.pools.iter().filter(|pool| !pool.is_closed()) {
-            if world.local.pod_cidrs().iter().any(|range| pool.has_block(range)) {
+            if !network.ignore_pod_cidrs && world.local.pod_cidrs().iter().any(|range| pool.has_block(range))
+            {
                 continue;
             }
             let useless = tartan_ipam::useless_blocks(pool, reserved);

@@ -1,9 +1,9 @@
-//! The address blocks of nodes that still run Calico while a cluster migrates. The two networks share IPPools, but not their
-//! records of blocks.
+//! The address blocks that Calico has claimed, while a cluster migrates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_model::{Cidr, Name, Names, NodeName, PoolAccess};
+use tartan_objects::network::Network;
 
 use crate::World;
 use crate::maps::put;
@@ -14,8 +14,8 @@ use crate::networks::pools::ip_pools;
 pub(crate) struct CalicoBlocks {
     /// The labels of each Node without an agent.
     unmigrated: BTreeMap<NodeName, BTreeMap<String, String>>,
-    /// The block and the Node of each BlockAffinity, by the object's name.
-    affinities: BTreeMap<String, (Cidr, NodeName)>,
+    /// The block and the Node of each IPAMBlock, by the object's name.
+    affinities: BTreeMap<String, (Cidr, Option<NodeName>)>,
 }
 
 impl CalicoBlocks {
@@ -25,26 +25,33 @@ impl CalicoBlocks {
     }
 
     /// Returns true if the set of blocks may have changed.
-    pub(crate) fn set_affinity(&mut self, name: String, affinity: Option<(Cidr, NodeName)>) -> bool {
+    pub(crate) fn set_affinity(&mut self, name: String, affinity: Option<(Cidr, Option<NodeName>)>) -> bool {
         put(&mut self.affinities, name, affinity)
     }
 
-    /// Returns the blocks that Calico's pods may use. The affinities of migrated nodes are leftovers.
-    pub(crate) fn in_use(&self) -> impl Iterator<Item = &Cidr> {
+    /// Returns the blocks that this node must not claim. A network that shares Calico's records can claim none of them. For other
+    /// networks, the blocks of migrated nodes are leftovers.
+    pub(crate) fn in_use<'a>(&'a self, network: &'a Network) -> impl Iterator<Item = &'a Cidr> {
+        let is_unmigrated = |node: &NodeName| self.unmigrated.contains_key(node);
         self.affinities
             .values()
-            .filter(|(_, node)| self.unmigrated.contains_key(node))
+            .filter(move |(_, node)| network.ignore_pod_cidrs || node.as_ref().is_none_or(is_unmigrated))
             .map(|(block, _)| block)
     }
 }
 
-/// Returns the IPPools from which both this node and some nodes of Calico take blocks, each with those nodes.
+/// Returns the IPPools from which both this node and some nodes of Calico take blocks without sharing their records,
+/// each with those nodes.
 pub fn pools_shared_with_calico(world: &World) -> Vec<(Name, Names)> {
     let CalicoBlocks { unmigrated, affinities } = &world.ipam.calico;
-    let with_blocks: BTreeSet<&NodeName> = affinities.values().map(|(_, node)| node).collect();
-    let own = world.networks.iter().flat_map(|network| &network.pools);
-    let own: Vec<Cidr> =
-        own.filter(|pool| pool.access() != PoolAccess::Nobody).map(|pool| pool.cidr()).collect();
+    let with_blocks: BTreeSet<&NodeName> =
+        affinities.values().filter_map(|(_, node)| node.as_ref()).collect();
+    let own =
+        world.networks.iter().filter(|network| !network.ignore_pod_cidrs).flat_map(|network| &network.pools);
+    let own: Vec<Cidr> = own
+        .filter(|pool| matches!(pool.access(), PoolAccess::All | PoolAccess::Selected))
+        .map(|pool| pool.cidr())
+        .collect();
     let mut shared = Vec::new();
     for (name, pool) in ip_pools(&world.objects) {
         let is_used = pool.spec.cidr.is_some_and(|range| own.iter().any(|own| own.overlaps(&range)));

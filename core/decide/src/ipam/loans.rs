@@ -74,8 +74,8 @@ impl Loans {
 
     /// Records what a peer has published. Returns true if that changed.
     pub(crate) fn set_peer(&mut self, peer: NodeId, loans: Option<&AddressLoans>) -> bool {
-        let lends_changed =
-            if loans.is_some() { self.lenders.insert(peer) } else { self.lenders.remove(&peer) };
+        let lends = loans.is_some() && !peer.runs_calico();
+        let lends_changed = if lends { self.lenders.insert(peer) } else { self.lenders.remove(&peer) };
         let loans = loans.filter(|loans| **loans != AddressLoans::default()).cloned();
         let has_changed = put(&mut self.of_peers, peer, loans) || lends_changed;
         self.silent.retain(|other| !has_changed || *other != peer);

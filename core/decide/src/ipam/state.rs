@@ -11,6 +11,7 @@ use tartan_objects::network::Network;
 use crate::ipam::calico::CalicoBlocks;
 use crate::ipam::loans::{Loans, NetworkFamily};
 use crate::ipam::request::Candidates;
+use crate::ipam::reserves_addresses;
 use crate::maps::{assign, put};
 use crate::segment::block_at;
 use crate::{AddressRequest, LocalNode, Networks, Peers, Record, Refused, Reservation, Workloads};
@@ -207,7 +208,9 @@ impl Allocations {
     /// else the single address that it has taken for itself.
     pub(crate) fn source_of(&self, node: &NodeId, network: &NetworkName, family: Family) -> Option<IpAddr> {
         let blocks = || self.served_blocks(network, node).filter(|block| block.family() == family);
-        let reserved = blocks().find(|block| !is_small(block)).map(|block| tartan_ipam::own_address(&block));
+        let reserved = blocks()
+            .find(|block| reserves_addresses(node, block))
+            .map(|block| tartan_ipam::own_address(&block));
         reserved.or_else(|| self.single_addresses(node).find(|it| blocks().any(|block| block.contains(*it))))
     }
 
@@ -222,13 +225,15 @@ impl Allocations {
         let all =
             own.chain(self.loans.of_peer(node).into_iter().flat_map(|peer| &peer.node_addresses)).copied();
         all.filter(move |it| {
-            self.owned_by(node).iter().any(|(_, block)| is_small(block) && block.contains(*it))
+            self.owned_by(node)
+                .iter()
+                .any(|(_, block)| !reserves_addresses(node, block) && block.contains(*it))
         })
     }
 
     /// Returns every address in a block that belongs to a node itself, with that node.
     pub(crate) fn node_addresses(&self) -> impl Iterator<Item = (IpAddr, NodeId)> {
-        let ordinary = self.blocks().filter(|(_, block, _)| !is_small(block));
+        let ordinary = self.blocks().filter(|(_, block, owner)| reserves_addresses(owner, block));
         let reserved = ordinary.flat_map(move |(network, block, owner)| {
             let both = [tartan_ipam::own_address(block), tartan_ipam::gateway(block)].into_iter();
             both.filter(move |it| self.owner(network, &Cidr::host(*it)).is_none()).map(move |it| (it, *owner))

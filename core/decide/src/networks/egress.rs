@@ -66,6 +66,7 @@ pub(crate) fn egress_rules(world: &World) -> Option<EgressRules> {
             from().flat_map(|from| exempt_destinations(own, from.family()).map(move |to| (*from, to))),
         );
     }
+    exempt_probes(world, &mut out);
     let taken: Vec<Cidr> = all.iter().flat_map(|own| &own.ranges).copied().collect();
     for own in all.iter().filter(|own| own.network.is_segment()) {
         out.masquerade.extend(own.network.ranges().flat_map(|pool| from_outside(pool, &taken)));
@@ -73,6 +74,20 @@ pub(crate) fn egress_rules(world: &World) -> Option<EgressRules> {
     out.bypasses_docker_user = all.iter().any(|own| !own.network.docker_user_rules);
     out.pods = Cidr::aggregate(taken);
     Some(out)
+}
+
+/// Keeps the source address of probes to the underlay addresses of Calico's nodes. A masqueraded probe would test no pod route.
+fn exempt_probes(world: &World, rules: &mut EgressRules) {
+    let mut pairs = std::collections::BTreeSet::new();
+    for peer in world.peers.iter().filter(|peer| peer.is_calico_without_tunnel()) {
+        for to in peer.all_addresses() {
+            let sources =
+                world.networks.names().filter_map(|network| world.ipam.source(network, Family::of(to)));
+            let masqueraded = sources.filter(|from| !any_pair_matches(&rules.no_masquerade, *from, to));
+            pairs.extend(masqueraded.map(|from| (Cidr::host(from), Cidr::host(to))));
+        }
+    }
+    rules.no_masquerade.extend(pairs);
 }
 
 /// Returns a condition for each network that exceeds [`MAX_STALE_RANGES`].

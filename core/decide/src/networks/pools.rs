@@ -144,10 +144,14 @@ pub(crate) fn ip_pools(objects: &Objects) -> IpPools<'_> {
     objects.all::<IpPool>().map(|pool| (&pool.metadata.name, pool)).collect()
 }
 
+fn uses_pod_cidrs(network: &Network) -> bool {
+    network.name.as_str() == POD_CIDR_NETWORK && !network.ignore_pod_cidrs
+}
+
 /// Returns this node's `podCIDRs` that are outside all pools of the network `default`, each with a pool that pods use
 /// instead.
 pub fn unused_pod_cidrs(world: &World) -> Vec<(Cidr, Cidr)> {
-    let network = world.networks.iter().find(|network| network.name.as_str() == POD_CIDR_NETWORK);
+    let network = world.networks.iter().find(|network| uses_pod_cidrs(network));
     let pools: Vec<Cidr> = network.into_iter().flat_map(Network::ranges).collect();
     let unused = world.local.pod_cidrs().iter().filter(|range| !pools.iter().any(|pool| pool.covers(range)));
     let instead = |range: &Cidr| pools.iter().find(|pool| pool.family() == range.family()).copied();
@@ -156,7 +160,7 @@ pub fn unused_pod_cidrs(world: &World) -> Vec<(Cidr, Cidr)> {
 
 /// Returns this node's `podCIDRs` of an address family in which the network `default` has no pool.
 pub fn pod_cidrs_without_pool(world: &World) -> Vec<Cidr> {
-    let network = world.networks.iter().find(|network| network.name.as_str() == POD_CIDR_NETWORK);
+    let network = world.networks.iter().find(|network| uses_pod_cidrs(network));
     let lacks_pool = |range: &Cidr| network.is_some_and(|network| !network.has_family(range.family()));
     world.local.pod_cidrs().iter().copied().filter(lacks_pool).collect()
 }
@@ -191,7 +195,7 @@ pub(crate) fn warnings(world: &World) -> Vec<Condition> {
 
 /// Restricts the pools of the network `default` to the ranges that Kubernetes assigned to this node.
 pub(super) fn with_pod_cidrs(mut network: Network, pod_cidrs: &[Cidr]) -> Network {
-    if network.name.as_str() == POD_CIDR_NETWORK {
+    if uses_pod_cidrs(&network) {
         for pool in &mut network.pools {
             let given = pod_cidrs.iter().find(|range| pool.cidr().covers(range));
             if let Some(narrow) = given.and_then(|range| narrowed(pool, *range)) {

@@ -3,9 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddrV4};
 
-use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Node, Path};
+use tartan_model::{
+    Cidr, Direction, Family, IfName, InterfaceAddress, Mac, Mtu, Node, NodeId, Path, Verdict,
+};
 use tartan_objects::network::{FastPath, Network, VxlanDriver};
 use tartan_paths::SelectedPath;
+use tartan_policy::explain::Flow;
 use tartan_probe::{ProbeTarget, VxlanHeaders};
 
 use crate::paths::vxlan::vxlan_port;
@@ -15,7 +18,32 @@ use crate::{Choice, Decision, PeerRoutes, RetriedPath, World, paths};
 /// address of it in the network.
 pub fn probe_targets(world: &World, peer: &Node, decision: &Decision) -> Vec<ProbeTarget> {
     let Some(Choice::Peer(choice)) = &decision.choice else { return Vec::new() };
+    if denies_probes(world, peer) {
+        return Vec::new();
+    }
     choice.routes.iter().flat_map(|routes| targets_of(world, peer, routes)).collect()
+}
+
+/// Returns the peers that are not probed, because a host policy would drop the probes.
+pub fn unprobed_peers(world: &World) -> Vec<NodeId> {
+    if world.policy.hosts().all().is_empty() {
+        return Vec::new();
+    }
+    world.peers.iter().filter(|peer| denies_probes(world, peer)).map(|peer| peer.id).collect()
+}
+
+/// Unlike agents, Felix has no failsafe rule for probes.
+fn denies_probes(world: &World, peer: &Node) -> bool {
+    if !peer.is_unmigrated() {
+        return false;
+    }
+    world.ipam.owned_by(&peer.id).iter().any(|(network, block)| {
+        let ends = world.ipam.source(network, block.family()).zip(probed_address(world, peer, block));
+        let Some((client, server)) = ends else { return false };
+        let (protocol, echo_request) = if server.is_ipv4() { (1, 8) } else { (58, 128) };
+        let flow = Flow { client, server, protocol, port: echo_request << 8, client_port: 0 };
+        world.policy.rulebook().explain_side(&flow, Direction::Ingress, &[]).verdict == Verdict::Deny
+    })
 }
 
 /// Returns the names of the VXLAN devices that may carry this node's packets to its peers.
@@ -40,14 +68,10 @@ pub fn packet_sizes(world: &World) -> Vec<Option<Mtu>> {
 fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarget> {
     let network = world.networks.iter().find(|network| network.vxlan.vni == routes.vni);
     let Some((network, own)) = network.zip(world.local.node()) else { return Vec::new() };
-    let node_address_in = |block: &Cidr| match tartan_ipam::is_small(block) {
-        true => world.ipam.single_addresses(&peer.id).find(|address| block.contains(*address)),
-        false => Some(tartan_ipam::own_address(block)),
-    };
     let target = |path: &SelectedPath, device: Option<IfName>, family: Family| {
         let mut blocks = routes.blocks.iter().filter(|(block, _)| block.family() == family);
         let (remote, block, source) =
-            blocks.find_map(|(block, source)| Some((node_address_in(block)?, block, source)))?;
+            blocks.find_map(|(block, source)| Some((probed_address(world, peer, block)?, block, source)))?;
         let whole = paths::mtu_to(world, &own, peer, path, network.is_segment());
         Some(ProbeTarget {
             network: network.name.clone(),
@@ -68,6 +92,18 @@ fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarge
     let paths = [(&routes.selected, None)].into_iter().chain(retried);
     let all = paths.flat_map(|(path, device)| Family::ALL.map(|it| target(path, device.clone(), it)));
     all.flatten().collect()
+}
+
+/// Returns the address at which a peer answers the probes for one of its blocks.
+fn probed_address(world: &World, peer: &Node, block: &Cidr) -> Option<IpAddr> {
+    if crate::ipam::reserves_addresses(&peer.id, block) {
+        return Some(tartan_ipam::own_address(block));
+    }
+    if peer.is_calico_without_tunnel() {
+        // The reply shows that the peer has a route to this node's pods.
+        return peer.address(block.family());
+    }
+    world.ipam.single_addresses(&peer.id).find(|address| block.contains(*address))
 }
 
 /// Returns the headers with which the fast path may encapsulate packets on a path, or `None` if it never does.

@@ -73,10 +73,10 @@ pub(crate) fn local_rules(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Vec
 pub(crate) fn probe_addresses(inputs: PolicyInputs<'_>) -> BTreeSet<IpAddr> {
     let mut addresses = BTreeSet::new();
     for (_, block, node) in inputs.ipam.blocks() {
-        if tartan_ipam::is_small(block) {
-            addresses.extend(inputs.ipam.single_addresses(node));
-        } else {
+        if crate::ipam::reserves_addresses(node, block) {
             addresses.insert(tartan_ipam::own_address(block));
+        } else {
+            addresses.extend(inputs.ipam.single_addresses(node));
         }
     }
     addresses

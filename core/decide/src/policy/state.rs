@@ -472,12 +472,16 @@ impl PolicyState {
             more.entry(node).or_default().insert(address);
         }
         let nodes = is_needed.then(|| inputs.peers.with_local(inputs.local)).into_iter().flatten();
-        let nodes = nodes.map(|node| {
+        // A node that has not migrated is one peer for each address family.
+        let mut by_name = BTreeMap::new();
+        for node in nodes {
             let labels = tartan_objects::endpoint::valid_labels(&inputs.objects.node_labels(&node));
-            let mut addresses = more.remove(&node.id).unwrap_or_default();
+            let (_, addresses) = by_name.entry(node.name.to_string()).or_insert((labels, BTreeSet::new()));
+            addresses.extend(more.remove(&node.id).unwrap_or_default());
             addresses.extend(host_links::addresses_of_node(inputs, &node));
-            (node.name.to_string(), labels, addresses.into_iter().collect())
-        });
+        }
+        let nodes =
+            by_name.into_iter().map(|(name, (labels, addresses))| (name, labels, Vec::from_iter(addresses)));
         let changes = self.rulebook.set_nodes(nodes.collect());
         self.absorb(changes)
     }

@@ -164,7 +164,7 @@ pub fn ignored_annotations(world: &World) -> Option<String> {
     let older = world
         .peers
         .iter()
-        .filter(|node| !node.supports(Feature::ExtendedLoadBalancers) && !node.runs_flannel());
+        .filter(|node| !node.supports(Feature::ExtendedLoadBalancers) && !node.is_unmigrated());
     let older = Names::of(older.map(|node| &node.name));
     if pools.is_empty() || older.count() == 0 {
         return None;

@@ -387,7 +387,7 @@ fn outage(code: &str, message: String, count: usize) -> ConditionRow {
 }
 
 /// Returns the settings of a network that users notice, each with its value as text.
-fn settings(world: &World, network: &Network) -> [(&'static str, String); 22] {
+fn settings(world: &World, network: &Network) -> [(&'static str, String); 23] {
     let word = |value: &dyn std::fmt::Debug| format!("{value:?}").to_lowercase();
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     [
@@ -420,5 +420,6 @@ fn settings(world: &World, network: &Network) -> [(&'static str, String); 22] {
         ("lookupRenewal", network.lookup_renewal.to_string()),
         ("announceOnAllInterfaces", network.announce_on_all_interfaces.to_string()),
         ("dockerUserRules", network.docker_user_rules.to_string()),
+        ("ignorePodCIDRs", network.ignore_pod_cidrs.to_string()),
     ]
 }

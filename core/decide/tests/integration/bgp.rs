@@ -387,6 +387,6 @@ fn warns_if_filter_covers_only_one_address_of_router() {
 fn reports_bgp_objects_if_no_network_uses_bgp() {
     let world = world_of("flannel", 1, &[no_mesh(), object("BGPPeer", "all", "peerSelector: all()")]);
     assert!(query::bgp_peers(&world).is_empty());
-    let reason = "2 Calico objects have no effect: no network has `fabric: bgp`; set it in a ClusterNetwork";
+    let reason = "no network has `fabric: bgp`, so these objects have no effect: BGPConfiguration default, BGPPeer all; delete them, or create such a network";
     assert_eq!(condition_messages(&world), [reason]);
 }

@@ -539,7 +539,7 @@ fn node_updates() -> impl Strategy<Value = Update> {
             Update::PodCidrs(vec![block; count]),
             Update::EgressToNode(name(at), is_set.then_some(EgressToNode::Allow)),
             Update::UnmigratedNode("old".parse().unwrap(), is_set.then_some(labels)),
-            Update::CalicoBlock("b".into(), is_set.then(|| (block, "old".parse().unwrap()))),
+            Update::CalicoBlock("b".into(), is_set.then(|| (block, "old".parse().ok()))),
             Update::RunningPod("default/p1".parse().unwrap(), vec![block.nth(3).unwrap(); count]),
             Update::ServiceBackends(
                 "default/s0".parse().unwrap(),

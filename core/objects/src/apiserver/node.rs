@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tartan_model::Cidr;
 
 use super::{ConditionStatus, KubeMeta, KubeStatus};
-use crate::calico::NodeBgp;
+use crate::calico::{CalicoNode, NodeBgp};
 use crate::erased;
 use crate::meta::nullable;
 
@@ -77,6 +77,21 @@ impl KubeNode {
         }
         erased::read(Value::Object(written)).ok()
     }
+
+    /// Returns the equivalent Calico Node object, or `None` if the node has no BGP settings.
+    pub fn calico_node(&self) -> Option<CalicoNode> {
+        calico_node(&self.metadata.name, &self.bgp()?)
+    }
+
+    /// Returns the value of an annotation, unless it is empty.
+    pub fn annotation(&self, name: &str) -> Option<&str> {
+        self.metadata.annotations.get(name).map(String::as_str).filter(|text| !text.is_empty())
+    }
+}
+
+pub(super) fn calico_node(name: &str, bgp: &NodeBgp) -> Option<CalicoNode> {
+    let object = json!({"apiVersion": "projectcalico.org/v3", "kind": "Node", "metadata": {"name": name}, "spec": {"bgp": bgp}});
+    erased::read(object).ok()
 }
 
 #[cfg(test)]

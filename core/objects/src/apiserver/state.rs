@@ -1,12 +1,11 @@
 //! NodeState: the information and status that a node publishes about itself.
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tartan_model::{Cidr, Feature, HealthSummary, Node};
 
+use super::node::calico_node;
 use super::{KubeMeta, KubeStatus};
 use crate::calico::{CalicoNode, NodeBgp};
-use crate::erased;
 use crate::network::ApiVersion;
 
 /// The annotation with the node's health. It is not a field, because the API server would reject a new field until the
@@ -93,11 +92,6 @@ impl NodeState {
 
     /// Returns the equivalent Calico Node object, or `None` if the node has no BGP settings.
     pub fn calico_node(&self) -> Option<CalicoNode> {
-        let bgp = self.spec.bgp.as_ref()?;
-        let metadata = json!({"name": self.spec.node.name});
-        let version = "projectcalico.org/v3";
-        let object =
-            json!({"apiVersion": version, "kind": "Node", "metadata": metadata, "spec": {"bgp": bgp}});
-        erased::read(object).ok()
+        calico_node(self.spec.node.name.as_str(), self.spec.bgp.as_ref()?)
     }
 }

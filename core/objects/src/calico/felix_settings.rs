@@ -7,7 +7,7 @@ const SUPPORTED: [&str; 2] = ["failsafeInboundHostPorts", "failsafeOutboundHostP
 
 /// Calico's default values as JSON (Calico, "Felix configuration"). Only settings are listed for which Tartan behaves
 /// the same, or that affect only Felix itself.
-const DEFAULTS: [(&str, &str); 27] = [
+const DEFAULTS: [(&str, &str); 28] = [
     ("bpfConnectTimeLoadBalancing", "\"TCP\""),
     ("bpfExternalServiceMode", "\"Tunnel\""),
     ("bpfHostNetworkedNATWithoutCTLB", "\"Enabled\""),
@@ -18,6 +18,7 @@ const DEFAULTS: [(&str, &str); 27] = [
     ("iptablesFilterAllowAction", "\"Accept\""),
     ("iptablesFilterDenyAction", "\"Drop\""),
     ("iptablesMangleAllowAction", "\"Accept\""),
+    ("nftablesMode", "\"Auto\""),
     ("ipv6Support", "true"),
     ("logSeverityFile", "\"Info\""),
     ("logSeverityScreen", "\"Info\""),

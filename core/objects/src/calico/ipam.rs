@@ -56,7 +56,7 @@ pub type IpamConfiguration = Resource<IpamConfigurationKind, IpamConfigurationSp
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IpamConfigurationKind {
-    #[serde(rename = "IPAMConfiguration")]
+    #[serde(rename = "IPAMConfiguration", alias = "IPAMConfig")]
     IpamConfiguration,
 }
 

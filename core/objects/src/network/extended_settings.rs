@@ -108,6 +108,7 @@ newer_settings! {
     lookup_renewal: bool = Feature::LookupRenewal,
     announce_on_all_interfaces: bool = Feature::ExtendedLoadBalancers,
     docker_user_rules: bool = Feature::DockerUserRules,
+    ignore_pod_cidrs: bool = Feature::IgnorePodCidrs,
 }
 
 /// Returns the paths for agents that lack WireGuard. With encryption, every agent can use the sleeve.

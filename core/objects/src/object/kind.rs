@@ -52,6 +52,8 @@ impl ObjectKind {
     /// group, even if its name is known.
     pub fn of(api_version: Option<&str>, kind: &str) -> Option<ObjectKind> {
         let group = api_version.map(group);
+        // Calico stores an IPAMConfiguration under its earlier name.
+        let kind = if kind == "IPAMConfig" { ObjectKind::IpamConfiguration.name() } else { kind };
         let is_in_given_group = |known: &ObjectKind| group.is_none_or(|group| known.is_in_group(group));
         ObjectKind::ALL.into_iter().find(|known| known.name() == kind && is_in_given_group(known))
     }

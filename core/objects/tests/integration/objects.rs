@@ -22,7 +22,7 @@ fn refused_spec(spec: &str) -> String {
 
 #[test]
 fn unknown_and_duplicate_keys_are_rejected() {
-    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, authentication, wireguardFallback, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds, lookupRenewal, announceOnAllInterfaces, dockerUserRules, missingPolicyTypes");
+    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, authentication, wireguardFallback, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds, lookupRenewal, announceOnAllInterfaces, dockerUserRules, ignorePodCIDRs, missingPolicyTypes");
     assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of vni, port, driver");
     assert_snapshot!(refused_spec("  preset: flannel\n  preset: flannel"), @"net.yaml:6:3: duplicate mapping key: preset");
 }
@@ -169,6 +169,7 @@ spec:
                 lookup_renewal: None,
                 announce_on_all_interfaces: None,
                 docker_user_rules: None,
+                ignore_pod_cidrs: None,
                 authentication: None,
                 wireguard_fallback: None,
             },
@@ -388,6 +389,7 @@ fn any_spec() -> impl Strategy<Value = Spec> {
             lookup_renewal: None,
             announce_on_all_interfaces: None,
             docker_user_rules: None,
+            ignore_pod_cidrs: None,
             authentication: None,
             wireguard_fallback: None,
         }

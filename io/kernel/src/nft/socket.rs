@@ -178,7 +178,9 @@ impl Nftables {
         mut read: impl FnMut(&[u8]) -> Option<T>,
     ) -> Result<Vec<T>, KernelError> {
         for _ in 0..MAX_DUMP_ATTEMPTS {
-            if let Some(found) = self.query(kind, NLM_F_DUMP, family, attributes, limit, &mut read)? {
+            if let Some(found) =
+                self.query(nftables_message_type(kind), NLM_F_DUMP, family, attributes, limit, &mut read)?
+            {
                 return Ok(found);
             }
         }
@@ -195,7 +197,10 @@ impl Nftables {
         family: u8,
         attributes: &Attributes,
     ) -> Result<bool, KernelError> {
-        let found = self.query(kind, NLM_F_ACK, family, attributes, usize::MAX, &mut |_| Some(()))?;
+        let found =
+            self.query(nftables_message_type(kind), NLM_F_ACK, family, attributes, usize::MAX, &mut |_| {
+                Some(())
+            })?;
         Ok(found.is_some_and(|found| !found.is_empty()))
     }
 
@@ -212,9 +217,9 @@ impl Nftables {
 
     /// Requests all objects (`NLM_F_DUMP`) or a single one (`NLM_F_ACK`), and collects the replies. Returns `None` if a
     /// concurrent change interrupted the dump.
-    fn query<T>(
+    pub(super) fn query<T>(
         &mut self,
-        kind: u8,
+        message_type: u16,
         flags: u16,
         family: u8,
         attributes: &Attributes,
@@ -222,7 +227,7 @@ impl Nftables {
         read: &mut impl FnMut(&[u8]) -> Option<T>,
     ) -> Result<Option<Vec<T>>, KernelError> {
         let mut bytes = Vec::new();
-        self.append(&mut bytes, nftables_message_type(kind), flags, family, 0, attributes);
+        self.append(&mut bytes, message_type, flags, family, 0, attributes);
         self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
         let (mut found, mut interrupted) = (Vec::new(), false);
         loop {

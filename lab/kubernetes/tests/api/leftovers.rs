@@ -120,29 +120,13 @@ fn selectors_of_pools_peers_and_host_endpoints_see_the_labels_of_nodes() {
 #[test]
 fn no_address_comes_from_a_block_that_calico_has_given_to_a_node() {
     on_newest("affinity", &[&[]], &["preset=calico"], |agents| {
-        let (group, schema) = (
-            "crd.projectcalico.org",
-            json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}),
-        );
-        let version =
-            json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}});
-        let names = json!({"kind": "BlockAffinity", "plural": "blockaffinities"});
-        let definition = json!({
-            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": format!("blockaffinities.{group}")},
-            "spec": {"group": group, "scope": "Cluster", "names": names, "versions": [version]},
-        });
+        let [definition, ..] = crate::calico_kinds::definitions();
         agents.write(&[definition]).unwrap();
         define_calicos_kinds(agents, |text| text);
-        let object = |kind: &str, spec: Value| json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": {"name": "old"}, "spec": spec});
+        let object = |kind: &str, spec: Value| crate::calico_kinds::object(kind, "old", &spec);
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "old", "labels": {"tartan.dev/agent": "disabled"}}});
         agents
-            .write(&[
-                object(
-                    "BlockAffinity",
-                    json!({"cidr": "192.168.0.0/26", "node": "old", "state": "confirmed"}),
-                ),
-                node,
-            ])
+            .write(&[object("IPAMBlock", json!({"cidr": "192.168.0.0/26", "affinity": "host:old"})), node])
             .unwrap();
         let lab = Lab::borrowed(&agents.name().to_string());
         lab.end_agent("n1", nix::sys::signal::Signal::SIGTERM);
@@ -156,6 +140,19 @@ fn no_address_comes_from_a_block_that_calico_has_given_to_a_node() {
         });
         let address = agents.add_pod("n1", "web", &[]).unwrap().addresses[0];
         assert!("192.168.0.64/26".parse::<tartan_model::Cidr>().unwrap().contains(address), "{address}");
+        let patch = json!({"spec": {"nodeSelector": "tartan.dev/agent == 'disabled'"}}).to_string();
+        run(&mut agents.control().kubectl(&[
+            "patch",
+            "ippools.projectcalico.org",
+            "old",
+            "--type=merge",
+            "--patch",
+            &patch,
+        ]))
+        .unwrap();
+        wait_until("a pool that selects only Calico's nodes is not shared", SYNC_TIMEOUT, || {
+            !has(&lab, "IpPoolSharedWithCalico")
+        });
     });
 }
 

@@ -10,6 +10,9 @@
 
 mod addresses;
 mod answers;
+mod calico;
+#[path = "../common/calico_kinds.rs"]
+mod calico_kinds;
 mod changes;
 mod flannel;
 mod identity;

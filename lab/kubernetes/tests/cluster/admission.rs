@@ -111,7 +111,9 @@ fn an_agent_can_change_only_its_own_node() {
         }
     }
     let flannel = json!({"metadata": {"annotations": {"flannel.alpha.coreos.com/backend-type": "vxlan"}}});
-    for patch in [condition("NetworkUnavailable"), flannel] {
+    let calico =
+        json!({"metadata": {"annotations": {"projectcalico.org/VXLANTunnelMACAddr": "02:00:00:00:00:01"}}});
+    for patch in [condition("NetworkUnavailable"), flannel, calico] {
         agent.apply_status("Node", "n1", &patch).unwrap();
         assert_refused(agent.apply_status("Node", "n2", &patch), policy);
     }

@@ -30,7 +30,9 @@ impl Everyday<'_> {
         namespace.ok(&["wait", "pod", "web", "--for=condition=Ready", "--timeout=90s"]);
         let web = namespace.running("web");
         web.answer().unwrap();
-        cluster.apply(&webhook::serve(&web, NAMESPACE, "web").to_string()).unwrap();
+        let hook = webhook::Webhook::new(NAMESPACE, "web");
+        hook.serve(&web).unwrap();
+        cluster.apply(&hook.configuration("configmaps", &[NAMESPACE]).to_string()).unwrap();
         let service = cluster.json(&["get", "service", "web", "--namespace", NAMESPACE])["spec"].take();
         let service = serde_json::from_value(service["clusterIPs"].clone()).unwrap();
         Everyday { cluster, namespace, web, client, service }

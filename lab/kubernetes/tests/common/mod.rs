@@ -2,9 +2,10 @@
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 pub(crate) mod apps;
+pub(crate) mod calico_kinds;
 pub(crate) mod everyday;
 pub(crate) mod names;
-mod webhook;
+pub(crate) mod webhook;
 
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr, TcpStream};

@@ -1,28 +1,23 @@
 //! A pod that runs one `tartan` command on a node, so that users need no login there.
 
-use std::thread::sleep;
-use std::time::{Duration, Instant};
-
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tartan_api::rpc::{Failure, FailureCode};
+use tartan_api::rpc::Failure;
 
+use super::wait::wait_for;
 use crate::client::kubectl::{Kubectl, NAMESPACE, items, text};
 use crate::commands::previous_network::HOST;
 
 /// The value of the label `app.kubernetes.io/name` on these pods.
 pub(super) const NAME_LABEL: &str = "tartan-helper";
-/// How long a node may take for a step, including the pull of an image.
-const STEP_TIMEOUT: Duration = Duration::from_secs(300);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pod's level of access to its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     /// The node's network, with the agent's privileges and directories.
     Agent,
-    /// The access of [`Access::Agent`], plus the node's `/run` and `/var/lib`.
+    /// The access of [`Access::Agent`], plus the node's `/run`, `/var/lib` and `/var/log`.
     Host,
     /// Only the pod network, with raw sockets.
     PodNetwork,
@@ -42,21 +37,66 @@ impl HelperPod<'_> {
     /// Runs `tartan` with these arguments, and returns the JSON that it prints. If it prints no valid JSON, the pod is kept for
     /// inspection.
     pub(super) fn run<T: DeserializeOwned>(&self, cluster: &Kubectl, arguments: &[&str]) -> Result<T> {
-        let name = format!("{}-{}", self.purpose, self.node);
-        let delete = ["delete", "pod", name.as_str(), "--namespace", NAMESPACE, "--ignore-not-found"];
-        cluster.run(&delete, &[])?;
-        cluster.run(&["create", "--filename=-"], self.object(&name, arguments).to_string().as_bytes())?;
-        let late =
-            format!("pod {name} has not finished; see `kubectl --namespace {NAMESPACE} describe pod {name}`");
-        wait(&late, || {
-            let pod = cluster.get(&["pod", name.as_str(), "--namespace", NAMESPACE])?;
-            Ok(matches!(text(&pod, "/status/phase"), Some("Succeeded" | "Failed")))
+        self.create(cluster, arguments)?;
+        self.finish(cluster)
+    }
+
+    /// Creates the pod, in place of an earlier one.
+    pub(super) fn create(&self, cluster: &Kubectl, arguments: &[&str]) -> Result<()> {
+        let object = self.object(&self.name(), arguments).to_string();
+        let create = || {
+            self.delete(cluster).and_then(|()| cluster.run(&["create", "--filename=-"], object.as_bytes()))
+        };
+        // A drain may have evicted the pods of a webhook. Other refusals are final.
+        wait_for(self.node, "the admission webhooks", || match create() {
+            Err(failure) if failure.message.contains("failed calling webhook") => Err(failure.into()),
+            outcome => Ok(outcome),
+        }).with_context(|| format!("if the webhook stays unreachable, exempt {NAMESPACE} and the namespace of the pod network from it"))??;
+        Ok(())
+    }
+
+    /// Asks the API server whether it would admit the pod.
+    pub(super) fn check_admission(&self, cluster: &Kubectl) -> Result<(), Failure> {
+        let object = self.object(&self.name(), &["version"]).to_string();
+        cluster.run(&["create", "--dry-run=server", "--filename=-"], object.as_bytes()).map(drop)
+    }
+
+    /// Returns true if the pod is running, or has succeeded.
+    pub(super) fn has_started(&self, cluster: &Kubectl) -> bool {
+        self.expect_phase(cluster, &["Running", "Succeeded"]).is_ok()
+    }
+
+    pub(super) fn wait_until_started(&self, cluster: &Kubectl) -> Result<()> {
+        wait_for(self.node, "a helper pod to start", || self.expect_phase(cluster, &["Running", "Succeeded"]))
+    }
+
+    /// Waits until the command has ended, and returns the JSON that it has printed.
+    pub(super) fn finish<T: DeserializeOwned>(&self, cluster: &Kubectl) -> Result<T> {
+        let name = self.name();
+        let log = wait_for(self.node, "a helper pod to finish", || {
+            self.expect_phase(cluster, &["Succeeded", "Failed"])?;
+            Ok(cluster.run(&["logs", &name, "--namespace", NAMESPACE], &[])?)
         })?;
-        let log = cluster.run(&["logs", name.as_str(), "--namespace", NAMESPACE], &[])?;
         let log = String::from_utf8_lossy(&log);
         let outcome = answer(&log).with_context(|| format!("pod {name} reported: {}", log.trim()))?;
-        cluster.run(&delete, &[])?;
+        self.delete(cluster)?;
         Ok(outcome)
+    }
+
+    pub(super) fn delete(&self, cluster: &Kubectl) -> Result<(), Failure> {
+        let words =
+            ["delete", "pod", &self.name(), "--namespace", NAMESPACE, "--ignore-not-found", "--timeout=5m"];
+        cluster.run(&words, &[]).map(drop)
+    }
+
+    fn expect_phase(&self, cluster: &Kubectl, phases: &[&str]) -> Result<()> {
+        let pod = cluster.get(&["pod", &self.name(), "--namespace", NAMESPACE])?;
+        ensure!(text(&pod, "/status/phase").is_some_and(|phase| phases.contains(&phase)), describe(&pod));
+        Ok(())
+    }
+
+    fn name(&self) -> String {
+        format!("{}-{}", self.purpose, self.node)
     }
 
     fn object(&self, name: &str, arguments: &[&str]) -> Value {
@@ -78,7 +118,8 @@ impl HelperPod<'_> {
         match self.access {
             Access::Agent => {}
             Access::Host => {
-                for (name, path) in [("host-run", "/run"), ("host-lib", "/var/lib")] {
+                for (name, path) in [("host-run", "/run"), ("host-lib", "/var/lib"), ("host-log", "/var/log")]
+                {
                     volumes.push(json!({"name": name, "hostPath": {"path": path}}));
                     // Without propagation, the pod would keep the mounts of other pods alive.
                     mounts.push(json!({"name": name, "mountPath": format!("{HOST}{path}"), "mountPropagation": "HostToContainer"}));
@@ -98,6 +139,9 @@ impl HelperPod<'_> {
             "spec": {
                 "nodeName": self.node,
                 "restartPolicy": "Never",
+                "terminationGracePeriodSeconds": 2,
+                // The kubelet would reject an ordinary pod on a full node.
+                "priorityClassName": pod.get("priorityClassName"),
                 "hostNetwork": self.access != Access::PodNetwork,
                 "automountServiceAccountToken": false,
                 "tolerations": [{"operator": "Exists"}],
@@ -117,16 +161,15 @@ impl HelperPod<'_> {
     }
 }
 
-/// Polls until a condition holds. `late` is the error message after [`STEP_TIMEOUT`].
-pub(super) fn wait(late: &str, mut holds: impl FnMut() -> Result<bool, Failure>) -> Result<(), Failure> {
-    let deadline = Instant::now() + STEP_TIMEOUT;
-    while !holds()? {
-        if Instant::now() >= deadline {
-            return Err(Failure { code: FailureCode::TryAgain, message: late.into() });
-        }
-        sleep(POLL_INTERVAL);
-    }
-    Ok(())
+/// Describes the state of a pod that the command waits for.
+pub(super) fn describe(pod: &Value) -> String {
+    let mut containers =
+        items(pod, "/status/initContainerStatuses").chain(items(pod, "/status/containerStatuses"));
+    let waiting = containers.find_map(|container| text(container, "/state/waiting/reason"));
+    let state = waiting.or(text(pod, "/status/phase")).unwrap_or("unknown");
+    let name = text(pod, "/metadata/name").unwrap_or_default();
+    let namespace = text(pod, "/metadata/namespace").unwrap_or_default();
+    format!("its state is {state}; see `kubectl --namespace {namespace} describe pod {name}`")
 }
 
 /// Finds the JSON in a log that also has messages. The runtime copies standard output and standard error independently, so their

@@ -6,12 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{EndpointRow, Uninstalled};
+use tartan_model::Mac;
+use tartan_objects::apiserver::migration::FLANNEL_PREFIX;
 
-use super::helper_pod::{Access, HelperPod, wait};
+use super::helper_pod::{Access, HelperPod};
+use super::wait::wait_for;
 use crate::args::Uninstall;
 use crate::client::fleet::Fleet;
 use crate::client::kubectl::{Kubectl, NAMESPACE, text};
@@ -23,6 +26,8 @@ use crate::output::{Output, json, print, print_text, say};
 
 /// The node label that keeps the agent off a node. The DaemonSet in the manifest excludes nodes with this label.
 pub(super) const DISABLED: &str = "tartan.dev/agent=disabled";
+/// The ClusterRole that lets agents write Calico's blocks during a migration, and its binding.
+pub(super) const MIGRATION_ROLE: &str = "tartan-migration";
 
 /// Uninstalls Tartan from the node given with `--node`. Without that flag, uninstalls it from all nodes and then deletes its
 /// cluster resources.
@@ -85,23 +90,44 @@ impl Kubectl {
     }
 
     /// Stops a node's agent, uninstalls Tartan from the node, and deletes the node's Tartan objects from the API.
-    pub(super) fn clean(&self, agents: &Value, node: &str) -> Result<Uninstalled> {
+    fn clean(&self, agents: &Value, node: &str) -> Result<Uninstalled> {
         say(format_args!("node {node}: stopping the agent"));
         self.run(&["label", "node", node, "--overwrite", DISABLED], &[])?;
-        let late =
-            format!("the agent has not stopped; if the machine no longer exists: kubectl delete node {node}");
-        wait(&late, || Ok(self.agents()?.iter().all(|agent| agent.node != node)))?;
+        wait_for(node, "the agent to stop", || {
+            let has_stopped = self.agents()?.iter().all(|agent| agent.node != node);
+            ensure!(
+                has_stopped,
+                "it still runs; if the machine no longer exists: kubectl delete node {node}"
+            );
+            Ok(())
+        })?;
         say(format_args!("node {node}: removing Tartan"));
         let pod = HelperPod { agents, node, purpose: "uninstall", access: Access::Agent };
         let outcome: Uninstalled = pod.run(self, &["uninstall", "--yes", "--output=json"])?;
         if outcome.failed.is_empty() {
+            let has_own_tunnel = self.has_described_itself_to_flannel(node)?;
             self.forget(node)?;
+            // If a migration has left flannel's annotations, agents would now take the node for one of flannel's.
+            if has_own_tunnel {
+                self.run(&["annotate", "node", node, &format!("{FLANNEL_PREFIX}backend-type-")], &[])?;
+            }
         }
         Ok(outcome)
     }
 
+    /// Returns true if flannel's annotations on a Node are the agent's, and no DaemonSet is about to take them over.
+    fn has_described_itself_to_flannel(&self, node: &str) -> Result<bool, Failure> {
+        let named = format!("--field-selector=metadata.name={node}");
+        let objects = self.list(&["nodestates,nodes", &named])?;
+        let [state, object] = objects.as_slice() else { return Ok(false) };
+        let Some(id) = text(state, "/spec/node/id").and_then(|id| id.parse().ok()) else { return Ok(false) };
+        let annotations = object.pointer("/metadata/annotations").map(Value::to_string).unwrap_or_default();
+        Ok(annotations.contains(&Mac::of_node(&id).to_string())
+            && !self.list_all("daemonsets")?.iter().any(runs_by_label))
+    }
+
     /// Deletes a node's NodeState, NodeEndpoints and AddressBlocks.
-    fn forget(&self, node: &str) -> Result<(), Failure> {
+    pub(super) fn forget(&self, node: &str) -> Result<(), Failure> {
         self.run(&["delete", "nodestates,nodeendpoints", node, "--ignore-not-found"], &[])?;
         let blocks = self.list(&["addressblocks"])?;
         let blocks: Vec<&str> = blocks
@@ -118,7 +144,7 @@ impl Kubectl {
     /// Deletes what the manifest created, except the CRDs: deleting those would also delete the ClusterNetworks.
     fn remove_rest(&self) -> Result<(), Failure> {
         say(format_args!("deleting the namespace {NAMESPACE} and the agents' RBAC permissions"));
-        for role in ["tartan", "tartan-installer", "tartan-load-balancer"] {
+        for role in ["tartan", "tartan-installer", "tartan-load-balancer", MIGRATION_ROLE] {
             self.run(&["delete", "clusterrolebinding,clusterrole", role, "--ignore-not-found"], &[])?;
         }
         super::admission::remove(self)?;

@@ -18,6 +18,7 @@ use crate::input::manifest::Surveyed;
 
 /// Calico's VXLAN port, which the cluster's firewalls are most likely to allow.
 const VXLAN_PORT: u32 = 4789;
+const VXLAN_VNI: u32 = 4096;
 /// Keys of Calico's objects that Tartan accepts without a warning, and does not use.
 const UNUSED: [&str; 7] = [
     "bindMode",
@@ -374,8 +375,10 @@ impl Import {
             self.report.add("differences between pools", without_effect(note));
         }
         let mode = self.pools.tunnel_mode();
-        if mode != TunnelMode::Never && self.spec.get("vxlan").is_none_or(|it| it.get("port").is_none()) {
-            felix::set_vxlan(&mut self.spec, "port", VXLAN_PORT);
+        for (key, default) in [("port", VXLAN_PORT), ("vni", VXLAN_VNI)] {
+            if mode != TunnelMode::Never && self.spec.get("vxlan").is_none_or(|it| it.get(key).is_none()) {
+                felix::set_vxlan(&mut self.spec, key, default);
+            }
         }
         for pool in
             self.pools.active().filter(|pool| mode != TunnelMode::Never && pool.tunnel_mode().is_none())

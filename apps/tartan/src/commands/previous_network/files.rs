@@ -1,4 +1,4 @@
-//! The files that flannel, Canal and their CNI plugins keep on a node.
+//! The files that flannel, Canal, Calico and their CNI plugins keep on a node.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,36 @@ use tartan_api::conflist::{PLUGIN, is_config};
 
 use crate::client::kubectl::{items, text};
 
-/// The CNI network names in the standard manifests of flannel and Canal. Rules with these names may remain after the
+/// The CNI network names in the standard manifests of flannel and Calico. Rules with these names may remain after the
 /// configuration files are gone.
 const NETWORK_NAMES: [&str; 2] = ["cbr0", "k8s-pod-network"];
 const PLUGINS: [&str; 3] = ["flannel", "calico", "calico-ipam"];
-/// State directories, relative to the node's root. `/run/calico` is not removed, because a cgroup file system may be mounted
-/// there.
-const STATE: [&str; 3] = ["run/flannel", "var/lib/cni/flannel", "var/lib/calico"];
+/// State directories, relative to the node's root.
+const STATE: [&str; 4] = ["run/flannel", "var/lib/cni/flannel", "var/lib/calico", "var/log/calico"];
+/// The directory of Calico's sockets and locks. Calico may have mounted the cgroup file system at `cgroup` in it, which must stay.
+const CALICO_RUN: &str = "run/calico";
+/// Directories that are removed only if they are empty.
+const SHARED: [&str; 3] = ["run/calico/cgroup", CALICO_RUN, "run/nodeagent"];
+/// A CNI configuration that sorts before those of both networks, and refuses new pods.
+const HOLD: &str = "00-tartan-hold.conflist";
+
+fn pause_entry() -> Value {
+    json!({"type": PLUGIN, "paused": true})
+}
+
+fn write_config(path: &Path, config: &Value) -> Result<()> {
+    tartan_files::replace(path, format!("{config:#}\n").as_bytes(), 0o644)
+        .with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Refuses new pods even after the previous network has installed its plugin. Calico's plugin would add pods before Felix enforces
+/// their policies.
+pub(super) fn hold_pods(configs: &Path) -> Result<()> {
+    write_config(
+        &configs.join(HOLD),
+        &json!({"cniVersion": "0.3.1", "name": "tartan", "plugins": [pause_entry()]}),
+    )
+}
 
 /// The previous network's files on this node.
 #[derive(Debug, Default)]
@@ -58,8 +81,10 @@ impl Files {
             files.network_names().into_iter().map(|name| root.join("var/lib/cni/networks").join(name));
         let others =
             leases.chain(STATE.map(|path| root.join(path))).chain(PLUGINS.map(|name| plugins.join(name)));
+        let sockets = fs::read_dir(root.join(CALICO_RUN)).into_iter().flatten().flatten();
         files.others = others
-            .chain([configs.join("calico-kubeconfig")])
+            .chain(sockets.map(|entry| entry.path()).filter(|path| !path.ends_with("cgroup")))
+            .chain(["calico-kubeconfig", HOLD].map(|name| configs.join(name)))
             .filter(|it| it.symlink_metadata().is_ok())
             .collect();
         Ok(files)
@@ -87,17 +112,20 @@ impl Files {
         self.paths().map(move |path| format!("file {}", on_node(path).display()))
     }
 
-    /// Inserts a plugin that rejects new pods at the start of each CNI configuration. The configuration must stay in place,
-    /// because runtimes need it to fully delete the remaining pods, including their host port rules.
-    pub(super) fn pause(mut self) -> Result<()> {
-        let pause = json!({"type": PLUGIN, "paused": true});
+    /// Inserts a plugin that rejects new pods at the start of each CNI configuration, or removes it. The configuration must
+    /// stay in place, because runtimes need it to fully delete the remaining pods, including their host port rules.
+    pub(super) fn set_paused(mut self, is_paused: bool) -> Result<()> {
         for (path, config) in &mut self.configs {
             let Some(plugins) = config.get_mut("plugins").and_then(Value::as_array_mut) else { continue };
-            if !plugins.contains(&pause) {
-                plugins.insert(0, pause.clone());
-                tartan_files::replace(path, format!("{config:#}\n").as_bytes(), 0o644)
-                    .with_context(|| format!("cannot write {}", path.display()))?;
+            if plugins.contains(&pause_entry()) == is_paused {
+                continue;
             }
+            if is_paused {
+                plugins.insert(0, pause_entry());
+            } else {
+                plugins.retain(|plugin| *plugin != pause_entry());
+            }
+            write_config(path, config)?;
         }
         Ok(())
     }
@@ -107,7 +135,12 @@ impl Files {
         self.paths().try_for_each(|path| {
             let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
             removed.with_context(|| format!("cannot remove {}", path.display()))
-        })
+        })?;
+        for directory in SHARED {
+            // This fails for a directory that is missing or in use.
+            let _ = fs::remove_dir(self.root.join(directory));
+        }
+        Ok(())
     }
 }
 
@@ -133,18 +166,27 @@ mod tests {
             "bin/calico",
             "net.d/calico-kubeconfig",
             "run/flannel/subnet.env",
+            "run/calico/bird.ctl",
+            "net.d/00-tartan-hold.conflist",
             "var/lib/cni/networks/cbr0/10.244.1.2",
         ];
         let old = old.map(|path| write(path, ""));
-        let others = ["bin/portmap", "net.d/87-podman.conflist", "var/lib/cni/networks/podman/lock"]
-            .map(|path| write(path, "{}"));
-        find().pause().unwrap();
-        find().pause().unwrap();
+        let others = [
+            "bin/portmap",
+            "run/calico/cgroup/cgroup.procs",
+            "net.d/87-podman.conflist",
+            "var/lib/cni/networks/podman/lock",
+        ]
+        .map(|path| write(path, "{}"));
+        find().set_paused(true).unwrap();
+        find().set_paused(true).unwrap();
         let paused: Value = serde_json::from_slice(&fs::read(&canal).unwrap()).unwrap();
         assert_eq!(
             paused["plugins"],
             json!([{"type": PLUGIN, "paused": true}, {"type": "calico"}, {"type": "portmap"}])
         );
+        find().set_paused(false).unwrap();
+        assert!(!fs::read_to_string(&canal).unwrap().contains(PLUGIN));
         find().remove().unwrap();
         assert!(
             !canal.exists()

@@ -7,18 +7,21 @@ use std::collections::BTreeSet;
 
 use tartan_kernel::Leftovers;
 use tartan_kernel::sysctl::Saved;
-use tartan_model::{Family, IfName};
+use tartan_model::Family;
 
 use super::places::AgentPaths;
 
-/// Bridges of other programs that need IP forwarding, each with its address family.
-pub(super) struct Forwarding(BTreeSet<(Family, IfName)>);
+/// The bridges and networks of other programs that need IP forwarding, each with its address family.
+pub(super) struct Forwarding(BTreeSet<(Family, String)>);
 
 impl Forwarding {
     /// Finds the bridges that need forwarding. Errors are ignored here, because the steps that clean up the kernel report them.
     pub(super) fn find(places: &AgentPaths) -> Forwarding {
+        if places.keep_forwarding {
+            return Forwarding(Family::ALL.map(|family| (family, "their pods".into())).into());
+        }
         let bridges = Leftovers::open(places.pins.clone()).and_then(|mut kernel| kernel.routed_bridges());
-        Forwarding(bridges.unwrap_or_default())
+        Forwarding(bridges.into_iter().flatten().map(|(family, name)| (family, name.to_string())).collect())
     }
 
     /// Removes the forwarding sysctls that must stay enabled from `saved`, the list of settings to restore. Returns a note for

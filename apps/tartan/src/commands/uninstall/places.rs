@@ -65,6 +65,8 @@ pub(crate) struct AgentPaths {
     pub(crate) metrics: Option<PathBuf>,
     pub(crate) cni_config: PathBuf,
     pub(crate) cni_plugins: PathBuf,
+    /// True if the forwarding sysctls are not restored.
+    pub(crate) keep_forwarding: bool,
     /// The root directory, if this is the machine's main agent (default run directory, not in a lab). Only that agent changes
     /// Docker's and podman's configuration.
     pub(crate) machine: Option<PathBuf>,
@@ -102,6 +104,7 @@ impl AgentPaths {
         let machine = (run == Path::new(RUN) && netns.is_none()).then(|| PathBuf::from("/"));
         let docker = machine.as_ref().filter(|_| store != KUBERNETES).map(|_| PathBuf::from(DOCKER));
         Ok(AgentPaths {
+            keep_forwarding: args.keep_forwarding,
             config: config.filter(|path| path.exists()),
             store,
             pins: Pins::new(&run, path_in("TARTAN_BPF_DIR").or(configured.bpf_dir)),

@@ -13,6 +13,7 @@ use tartan_store_kube::{KubeClient, KubeError};
 
 use crate::cluster::ClusterEvent;
 use crate::cluster::kube::connection::Connection;
+use crate::cluster::kube::migration::Mirrors;
 use crate::cluster::kube::nodes::AddressSources;
 use crate::cluster::kube::{may_use_pod_cidrs, resources};
 use crate::node::Identity;
@@ -54,6 +55,11 @@ pub(super) struct Blocks {
     tasks: VecDeque<BlockTask>,
     /// True once the agent has reported that the Node has no `podCIDRs`.
     is_reported: bool,
+    pub(super) ignores_pod_cidrs: bool,
+    /// True while Calico takes blocks from the same pools.
+    is_mirroring: bool,
+    /// `None` until the mirrors have been compared with this node's blocks.
+    mirrors: Option<Mirrors>,
 }
 
 impl Blocks {
@@ -66,6 +72,9 @@ impl Blocks {
             synced: None,
             tasks: VecDeque::new(),
             is_reported: false,
+            ignores_pod_cidrs: false,
+            is_mirroring: false,
+            mirrors: None,
         }
     }
 
@@ -80,6 +89,20 @@ impl Blocks {
 
     pub(super) fn set_sources(&mut self, sources: AddressSources) {
         self.sources = sources;
+    }
+
+    pub(super) fn set_mirroring(&mut self, is_mirroring: bool) {
+        self.is_mirroring = is_mirroring;
+        self.mirrors = None;
+    }
+
+    /// Returns the blocks that Calico knows as this node's.
+    pub(super) fn mirrored(&self) -> BTreeSet<Cidr> {
+        self.mirrors.iter().flat_map(Mirrors::blocks).copied().collect()
+    }
+
+    fn mirrors_of(&mut self, network: &NetworkName) -> Option<&mut Mirrors> {
+        self.mirrors.as_mut().filter(|_| may_use_pod_cidrs(network))
     }
 
     pub(super) fn note_sync(&mut self, now: Instant) {
@@ -117,7 +140,7 @@ impl Blocks {
     }
 
     fn method(&self, claim: &Claim, now: Instant) -> ClaimMethod {
-        if !may_use_pod_cidrs(&claim.network) {
+        if self.ignores_pod_cidrs || !may_use_pod_cidrs(&claim.network) {
             return ClaimMethod::CreateBlock;
         }
         if self.pod_cidrs.contains(&claim.block) {
@@ -136,6 +159,12 @@ impl Blocks {
         connection: &Connection,
         now: Instant,
     ) -> Result<(), KubeError> {
+        if self.is_mirroring && self.mirrors.is_none() {
+            let own =
+                self.list_own(client)?.into_iter().filter(|block| may_use_pod_cidrs(&block.spec.network));
+            self.mirrors =
+                Some(Mirrors::sync(client, &owner.metadata, &own.map(|block| block.spec.cidr).collect())?);
+        }
         let mut waiting = VecDeque::new();
         let outcome = loop {
             let Some(task) = self.tasks.pop_front() else { break Ok(()) };
@@ -181,9 +210,12 @@ impl Blocks {
                         self.taken.insert(*block);
                         Some(self.identity.id)
                     }
-                    ClaimMethod::CreateBlock => self.create(client, owner, claim)?,
+                    ClaimMethod::CreateBlock => self.create_with_mirror(client, owner, claim)?,
                 };
-                report(Update::Block(network.clone(), *block, holder));
+                // If Calico has the block, the watch reports its owner.
+                if holder.is_some() || !self.is_mirroring {
+                    report(Update::Block(network.clone(), *block, holder));
+                }
                 if holder != Some(self.identity.id) {
                     report(Update::ClaimLost(network.clone()));
                 }
@@ -193,6 +225,9 @@ impl Blocks {
                 // Report the release now instead of waiting for the watch. Otherwise pods could still get addresses
                 // from the block in the meantime.
                 let is_released = self.release(client, network, *block)?;
+                if let Some(mirrors) = self.mirrors_of(network) {
+                    mirrors.delete(client, &owner.metadata, *block)?;
+                }
                 let outcome = if is_released { Update::Returned } else { Update::NotReturned };
                 report(outcome(network.clone(), *block));
             }
@@ -204,6 +239,27 @@ impl Blocks {
             }
         }
         Ok(true)
+    }
+
+    /// Claims a block from Calico, if that is necessary, and then from the other agents. Returns its owner, if known.
+    fn create_with_mirror(
+        &mut self,
+        client: &KubeClient,
+        owner: &KubeNode,
+        claim: &Claim,
+    ) -> Result<Option<NodeId>, KubeError> {
+        if let Some(mirrors) = self.mirrors_of(&claim.network)
+            && !mirrors.create(client, &owner.metadata, claim.block)?
+        {
+            return Ok(None);
+        }
+        let holder = self.create(client, owner, claim)?;
+        if holder != Some(self.identity.id)
+            && let Some(mirrors) = self.mirrors_of(&claim.network)
+        {
+            mirrors.delete(client, &owner.metadata, claim.block)?;
+        }
+        Ok(holder)
     }
 
     /// Tries to create an AddressBlock. Returns the node that owns the block afterwards.
@@ -241,16 +297,18 @@ impl Blocks {
             && client.delete(&resource, &name, Some(&found.metadata.uid))?)
     }
 
-    /// Deletes all of this node's AddressBlocks, and returns their networks and ranges.
-    pub(super) fn delete_all(&self, client: &KubeClient) -> Result<Vec<ReleasedBlock>, KubeError> {
-        let resource = resources::address_blocks();
-        let all = client.list::<Value>(&resource)?.into_iter();
+    fn list_own(&self, client: &KubeClient) -> Result<Vec<AddressBlock>, KubeError> {
+        let all = client.list::<Value>(&resources::address_blocks())?.into_iter();
         let Identity { id, name, .. } = &self.identity;
         let is_own = |block: &AddressBlock| block.spec.node == *id || block.spec.node_name == *name;
-        let own = all.filter_map(|value| serde_json::from_value(value).ok()).filter(is_own);
+        Ok(all.filter_map(|value| serde_json::from_value(value).ok()).filter(is_own).collect())
+    }
+
+    /// Deletes all of this node's AddressBlocks, and returns their networks and ranges.
+    pub(super) fn delete_all(&self, client: &KubeClient) -> Result<Vec<ReleasedBlock>, KubeError> {
         let mut deleted = Vec::new();
-        for AddressBlock { metadata, spec, .. } in own {
-            client.delete(&resource, &metadata.name, Some(&metadata.uid))?;
+        for AddressBlock { metadata, spec, .. } in self.list_own(client)? {
+            client.delete(&resources::address_blocks(), &metadata.name, Some(&metadata.uid))?;
             deleted.push(ReleasedBlock { network: spec.network, block: spec.cidr });
         }
         Ok(deleted)

@@ -9,9 +9,9 @@ mod backends;
 mod blocks;
 mod connection;
 mod degradations;
-mod flannel;
 mod load_balancer;
 mod members;
+mod migration;
 mod networks;
 mod nodes;
 mod notices;
@@ -21,7 +21,6 @@ mod reader;
 mod remote_pods;
 mod resources;
 mod twins;
-mod unmigrated_pods;
 mod unreadable;
 mod writer;
 

@@ -5,11 +5,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use tartan_decide::{Claim, Update};
-use tartan_model::{Cidr, Name, NetworkName, Node, NodeId};
+use tartan_model::{Cidr, Name, NetworkName, NodeId};
 use tartan_objects::apiserver::{AddressBlock, AddressBlockSpec, NodeEndpoints, NodeState};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 
 use crate::cluster::kube::may_use_pod_cidrs;
+use crate::cluster::kube::migration::Peer;
 use crate::node::Identity;
 
 /// Number of agents that write Events and conditions for any one object. A single agent might be down, but thousands of
@@ -25,8 +26,8 @@ pub(super) struct Nodes {
     states: BTreeMap<String, Published>,
     /// The AddressBlocks, by object name.
     blocks: BTreeMap<String, AddressBlockSpec>,
-    /// The nodes that run flannel, by Node name. Each has a synthetic node ID and a pod range per address family.
-    flannel: BTreeMap<String, Vec<(NodeId, Cidr)>>,
+    /// The peers that represent the Nodes without an agent, by Node name.
+    unmigrated: BTreeMap<String, Vec<Peer>>,
     /// The ID of the node that published each NodeEndpoints object, by object name.
     endpoints: BTreeMap<String, NodeId>,
 }
@@ -65,7 +66,7 @@ impl Nodes {
             network: "default".parse().ok(),
             states: BTreeMap::new(),
             blocks: BTreeMap::new(),
-            flannel: BTreeMap::new(),
+            unmigrated: BTreeMap::new(),
             endpoints: BTreeMap::new(),
         }
     }
@@ -78,24 +79,25 @@ impl Nodes {
         name == self.identity.name.as_str()
     }
 
-    /// Returns the Node name and the ID of every node, including those that run flannel.
+    /// Returns the Node name and the ID of every node, including those that have not migrated.
     pub(super) fn ids(&self) -> Vec<(String, NodeId)> {
-        let of_flannel =
-            self.flannel.iter().flat_map(|(name, peers)| peers.iter().map(|(id, _)| (name.clone(), *id)));
-        self.states.iter().map(|(name, state)| (name.clone(), state.id)).chain(of_flannel).collect()
+        let unmigrated =
+            self.unmigrated.values().flatten().map(|peer| (peer.node.name.to_string(), peer.node.id));
+        self.states.iter().map(|(name, state)| (name.clone(), state.id)).chain(unmigrated).collect()
     }
 
-    /// Returns the peers that represent a Node that runs flannel, each with its pod range.
-    pub(super) fn flannel_peers(&self, name: &str) -> &[(NodeId, Cidr)] {
-        self.flannel.get(name).map(Vec::as_slice).unwrap_or_default()
+    /// Returns the peers that represent a Node without an agent.
+    pub(super) fn unmigrated_peers(&self, name: &str) -> Vec<NodeId> {
+        self.unmigrated.get(name).into_iter().flatten().map(|peer| peer.node.id).collect()
     }
 
     pub(super) fn count(&self) -> usize {
         self.states.len()
     }
 
-    pub(super) fn has_flannel(&self) -> bool {
-        !self.flannel.is_empty()
+    /// Returns true if a Node is this one, or if its agent has registered.
+    pub(super) fn has_agent(&self, name: &str) -> bool {
+        self.is_own(name) || self.states.contains_key(name)
     }
 
     /// Returns true if this agent is one of the few that write Events and conditions for the object with this UID. The
@@ -170,7 +172,7 @@ impl Nodes {
     }
 
     /// Returns an update with the owner of a pod range. The owner is, in order of preference: a node that published the
-    /// range as a `podCIDR`, a node that runs flannel, or the node with its AddressBlock. `last` names the Node whose
+    /// range as a `podCIDR`, a node that has not migrated, or the node with its AddressBlock. `last` names the Node whose
     /// NodeState was published last, which wins if several have the range.
     fn owner_of_pod_cidr(&self, range: Cidr, last: Option<&str>) -> Option<Update> {
         let has_it = |state: &&Published| state.pod_cidrs.contains(&range);
@@ -179,26 +181,27 @@ impl Nodes {
         let last = last.and_then(|name| self.states.get(name)).filter(has_it);
         let owner = last.or_else(|| self.states.values().find(has_it)).map(|state| state.id);
         let network = self.network.clone()?;
-        let mut of_flannel = self.flannel.values().flatten().filter(|(_, of_node)| *of_node == range);
-        let owner = owner.or_else(|| of_flannel.next().map(|(id, _)| *id));
+        let mut unmigrated = self.unmigrated.values().flatten().filter(|peer| peer.blocks.contains(&range));
+        let owner = owner.or_else(|| unmigrated.next().map(|peer| peer.node.id));
         let owner = owner.or_else(|| self.claimant(&network, range));
         Some(Update::Block(network, range, owner))
     }
 
-    /// Records the peers that represent a Node that runs flannel. `peers` is empty if the Node no longer runs flannel.
-    pub(super) fn take_flannel(&mut self, name: &str, peers: Vec<(Node, Cidr)>) -> Vec<Update> {
-        let peers = if self.is_own(name) { Vec::new() } else { peers };
-        let new: Vec<(NodeId, Cidr)> = peers.iter().map(|(peer, range)| (peer.id, *range)).collect();
-        let old = match new.is_empty() {
-            true => self.flannel.remove(name),
-            false => self.flannel.insert(name.into(), new.clone()),
-        };
-        let old = old.unwrap_or_default();
-        let gone = old.iter().filter(|(id, _)| !new.iter().any(|(other, _)| other == id));
-        let gone = gone.map(|(id, _)| Update::Node(*id, None));
-        let known = peers.into_iter().map(|(peer, _)| Update::Node(peer.id, Some(peer)));
-        let owners = new.iter().chain(&old).filter_map(|(_, range)| self.owner_of_pod_cidr(*range, None));
-        known.chain(gone).chain(owners).collect()
+    /// Records the peers that represent a Node. There are none if it has an agent, or was deleted.
+    pub(super) fn take_unmigrated(&mut self, name: &str, new: &[Peer]) -> Vec<Update> {
+        let old = self.unmigrated.remove(name).unwrap_or_default();
+        if !new.is_empty() {
+            self.unmigrated.insert(name.into(), new.to_vec());
+        }
+        if old == new {
+            return Vec::new();
+        }
+        let known = new.iter().map(|peer| Update::Node(peer.node.id, Some(peer.node.clone())));
+        let gone =
+            old.iter().map(|peer| peer.node.id).filter(|id| new.iter().all(|peer| peer.node.id != *id));
+        let ranges = new.iter().chain(&old).flat_map(|peer| &peer.blocks);
+        let owners = ranges.filter_map(|range| self.owner_of_pod_cidr(*range, None));
+        known.chain(gone.map(|id| Update::Node(id, None))).chain(owners).collect()
     }
 
     fn claimant(&self, network: &NetworkName, range: Cidr) -> Option<NodeId> {

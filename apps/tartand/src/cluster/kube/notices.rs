@@ -26,8 +26,8 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(60);
 const JITTER_MS: u64 = 2000;
 /// The Node condition that cloud providers set to keep pods off a node until its network works.
 const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
-/// The reason with which calico-node sets `NetworkUnavailable` on exit. Nothing resets it after Calico is uninstalled.
-const LEFT_BY_CALICO: &str = "CalicoIsDown";
+/// The reasons with which calico-node and flanneld set `NetworkUnavailable`. Nothing resets them after a migration.
+const LEFTOVER_REASONS: [&str; 3] = ["CalicoIsDown", "CalicoIsUp", "FlannelIsUp"];
 /// The server-side apply field manager for a network's status. With the default manager, a write by an agent of an
 /// earlier release would remove the last accepted version.
 const VERDICT_MANAGER: &str = "tartand-verdict";
@@ -173,12 +173,13 @@ impl Notices {
     }
 
     /// Returns true if `NetworkUnavailable` must be set to false. This is done only once per Node, because a cloud
-    /// provider may set it again on purpose. A condition that Calico left behind is cleared every time.
+    /// provider may set it again on purpose. A condition that the previous network left behind is replaced every time.
     fn is_unavailable(&self, node: &KubeNode) -> bool {
         let condition = node.status.condition(NETWORK_UNAVAILABLE);
         let is_false = condition.is_some_and(|condition| condition.status == ConditionStatus::False);
-        let is_left = condition.is_some_and(|condition| condition.reason == LEFT_BY_CALICO);
-        !is_false && (is_left || self.cleared.as_ref() != Some(&node.metadata.uid))
+        let is_left =
+            condition.is_some_and(|condition| LEFTOVER_REASONS.contains(&condition.reason.as_str()));
+        is_left || !is_false && self.cleared.as_ref() != Some(&node.metadata.uid)
     }
 
     fn show_health(
@@ -374,8 +375,9 @@ mod tests {
         assert!(is_unavailable(None, "True", "NoRouteCreated"));
         assert!(!is_unavailable(Some("u"), "True", "NoRouteCreated"), "the cloud says so again");
         assert!(is_unavailable(Some("earlier"), "True", "NoRouteCreated"));
-        assert!(is_unavailable(Some("u"), "True", LEFT_BY_CALICO));
-        assert!(!is_unavailable(Some("u"), "False", LEFT_BY_CALICO));
+        assert!(is_unavailable(Some("u"), "True", "CalicoIsDown"));
+        assert!(is_unavailable(Some("u"), "False", "CalicoIsUp"));
+        assert!(!is_unavailable(None, "False", "TartanIsUp"));
     }
 
     #[test]

@@ -10,9 +10,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tartan_decide::{ServiceUpdate, Update};
-use tartan_model::{Cidr, NodeId, ObjectName, Vni};
+use tartan_model::{Cidr, NodeId, ObjectName};
 use tartan_objects::apiserver::{
-    AddressBlock, ConditionStatus, KubeNode, KubeStatus, NodeEndpoints, NodeState,
+    AddressBlock, ConditionStatus, IpamBlock, KubeNode, KubeStatus, NodeEndpoints, NodeState,
 };
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_services::{EndpointSlice, Service};
@@ -23,16 +23,16 @@ use crate::cluster::kube::api_servers::ApiServers;
 use crate::cluster::kube::backends::Backends;
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::load_balancer::Feed;
+use crate::cluster::kube::migration::{AttachedPod, Sharing, UnmigratedNodes, UnmigratedPods};
 use crate::cluster::kube::nodes::{AddressSources, Nodes, StateOutcome};
 use crate::cluster::kube::notices::Notice;
 use crate::cluster::kube::object::{ReadObject, Subject, read_object};
 use crate::cluster::kube::remote_pods::{self, RemotePods};
 use crate::cluster::kube::resources::Group;
 use crate::cluster::kube::twins::GroupMerger;
-use crate::cluster::kube::unmigrated_pods::{AttachedPod, UnmigratedPods};
 use crate::cluster::kube::unreadable::Unreadable;
 use crate::cluster::kube::writer::{Follow, Write};
-use crate::cluster::kube::{acceptance, flannel, may_use_pod_cidrs, resources};
+use crate::cluster::kube::{acceptance, may_use_pod_cidrs, resources};
 use crate::cluster::{ClusterCommand, ClusterEvent, KubeFindings};
 use crate::node::Identity;
 
@@ -43,9 +43,9 @@ const STATES: &str = "NodeStates";
 const OWN_ENDPOINTS: &str = "the NodeEndpoints of this node";
 const ENDPOINTS: &str = "NodeEndpoints";
 const BLOCKS: &str = "AddressBlocks";
-const FLANNEL: &str = "Nodes of flannel";
+const UNMIGRATED: &str = "Nodes that have not migrated";
 const UNMIGRATED_PODS: &str = "Pods of nodes that have not migrated";
-const CALICO_BLOCKS: &str = "BlockAffinities";
+const CALICO_BLOCKS: &str = "IPAMBlocks";
 const DNS_SERVICE: &str = "the DNS Service";
 const SERVICE_RANGES: &str = "ServiceCIDRs";
 const API_SERVERS: &str = "endpoints of the API server";
@@ -83,10 +83,9 @@ pub(super) struct Reader {
     load_balancers: Feed,
     backends: Backends,
     twins: GroupMerger,
-    /// The VNI of the network `default`, which is shared with nodes that run flannel.
-    vni: Option<Vni>,
-    /// The VNI last sent to the writer: `vni` while some node runs flannel, and otherwise `None`.
-    flannel: Option<Vni>,
+    unmigrated: UnmigratedNodes,
+    /// The value that was last sent to the writer.
+    sharing: Option<Sharing>,
     /// True if a version of the network `default` enforces policies.
     has_policy: bool,
     remote_pods: RemotePods,
@@ -133,8 +132,8 @@ impl SharedReader {
                 load_balancers: Feed::default(),
                 backends: Backends::default(),
                 twins: GroupMerger::default(),
-                vni: None,
-                flannel: None,
+                unmigrated: UnmigratedNodes::default(),
+                sharing: None,
                 has_policy: false,
                 remote_pods: RemotePods::default(),
                 unmigrated_pods: UnmigratedPods::default(),
@@ -166,7 +165,7 @@ impl SharedReader {
         add(BLOCKS, self.follow(BLOCKS, resources::address_blocks(), Reader::take_block));
         add(API_SERVERS, self.follow(API_SERVERS, resources::api_servers(), Reader::take_api_servers));
         add(DNS_SERVICE, self.follow(DNS_SERVICE, resources::system_services(), Reader::take_dns_service));
-        add(FLANNEL, self.follow(FLANNEL, resources::nodes_without_agent(), Reader::take_flannel));
+        add(UNMIGRATED, self.follow(UNMIGRATED, resources::unmigrated_nodes(), Reader::take_unmigrated));
         add(
             SERVICE_RANGES,
             self.follow(SERVICE_RANGES, resources::service_ranges(), Reader::take_service_ranges),
@@ -249,21 +248,22 @@ impl SharedReader {
         Box::new(move |client| client.watch(resources::node_endpoints(), parse::<NodeEndpoints>, report))
     }
 
-    /// Returns a function that starts a watch of all Pods. The watch ends when the last node has migrated from flannel.
+    /// Returns a function that starts a watch of all Pods. The watch ends when the last node has migrated.
     fn follow_unmigrated_pods(&self) -> Follow {
         let reader = self.clone();
         let read = |object: &RawValue| AttachedPod::read(serde_json::from_str(object.get()).ok()?);
         let report = move |event| {
             let mut reader = reader.lock();
-            if !reader.nodes.has_flannel() {
+            if !reader.unmigrated.is_migrating() {
                 reader.unmigrated_pods = UnmigratedPods::default();
                 reader.on_demand.remove(UNMIGRATED_PODS);
                 reader.end_list(UNMIGRATED_PODS);
                 return false;
             }
             reader.take(UNMIGRATED_PODS, event, |reader, name, pod: Option<Option<AttachedPod>>| {
-                let updates =
-                    reader.unmigrated_pods.take(name, pod.flatten(), |node| reader.nodes.flannel_peers(node));
+                let updates = reader
+                    .unmigrated_pods
+                    .take(name, pod.flatten(), |node| reader.nodes.unmigrated_peers(node));
                 reader.update(updates);
             })
         };
@@ -320,6 +320,9 @@ impl Reader {
             Event::Put(name, object) => take(self, &name, Some(object)),
             Event::Deleted(name) => take(self, &name, None),
             Event::Lost(name) => self.restore(part, &name),
+            Event::Failed(why) if part == CALICO_BLOCKS && self.unmigrated.has_calico() => {
+                self.connection.set_failure(part, Some(why));
+            }
             // The RBAC rules of earlier releases forbid these two watches. Continue without them.
             Event::Failed(why)
                 if [SERVICE_RANGES, CALICO_BLOCKS].contains(&part) && why.contains("forbidden") =>
@@ -490,6 +493,7 @@ impl Reader {
                 }
                 updates.iter().for_each(|update| self.load_balancers.take_update(update));
                 self.update(updates);
+                self.refresh_unmigrated(name);
             }
             StateOutcome::PreviousId => {}
             StateOutcome::IdTaken => {
@@ -596,26 +600,41 @@ impl Reader {
         self.update(servers.map(Update::StoreServers));
     }
 
-    fn take_flannel(&mut self, name: &str, node: Option<KubeNode>) {
-        let old = self.nodes.flannel_peers(name).to_vec();
-        let updates = self.nodes.take_flannel(name, node.as_ref().map(flannel::peers).unwrap_or_default());
-        updates.iter().for_each(|update| self.load_balancers.take_update(update));
-        self.update(updates);
-        self.update(self.unmigrated_pods.move_node(name, &old, self.nodes.flannel_peers(name)));
-        self.note_flannel();
-        let labels = node.filter(|_| name != self.name).map(|node| node.labels().clone());
-        if labels.is_some() {
+    fn take_unmigrated(&mut self, name: &str, node: Option<KubeNode>) {
+        if node.is_some() {
             self.follow_on_demand(CALICO_BLOCKS, |reader| {
-                reader.follow(CALICO_BLOCKS, resources::block_affinities(), Reader::take_calico_block)
+                reader.follow(CALICO_BLOCKS, resources::ipam_blocks(), Reader::take_calico_block)
             });
         }
+        let labels = node.as_ref().filter(|_| name != self.name).map(|node| node.labels().clone());
         self.update(name.parse().map(|name| Update::UnmigratedNode(name, labels)));
+        self.unmigrated.take_node(name, node);
+        self.refresh_unmigrated(name);
+        self.note_sharing();
     }
 
-    fn take_calico_block(&mut self, name: &str, affinity: Option<Value>) {
-        let text = |pointer: &str| affinity.as_ref()?.pointer(pointer)?.as_str();
-        let block = || Some((text("/spec/cidr")?.parse().ok()?, text("/spec/node")?.parse().ok()?));
-        self.update([Update::CalicoBlock(name.into(), block())]);
+    fn take_calico_block(&mut self, name: &str, block: Option<IpamBlock>) {
+        for node in self.unmigrated.take_block(name, block.as_ref()) {
+            self.refresh_unmigrated(&node);
+        }
+        let foreign = block.filter(|block| !(block.is_mirror() && block.node() == Some(&self.name)));
+        let foreign = foreign.map(|block| (block.cidr(), block.node().and_then(|node| node.parse().ok())));
+        self.update([Update::CalicoBlock(name.into(), foreign)]);
+    }
+
+    /// Represents a Node as the previous network describes it, for as long as it has no NodeState.
+    fn refresh_unmigrated(&mut self, name: &str) {
+        let has_agent = self.nodes.has_agent(name);
+        let peers = if has_agent { Vec::new() } else { self.unmigrated.peers(name) };
+        let old = self.nodes.unmigrated_peers(name);
+        let mut updates = self.nodes.take_unmigrated(name, &peers);
+        updates.extend(self.unmigrated_pods.move_node(name, &old, &self.nodes.unmigrated_peers(name)));
+        if !has_agent && let Some(key) = ObjectKey::new(ObjectKind::Node, name) {
+            let bgp = self.unmigrated.get(name).and_then(KubeNode::calico_node);
+            updates.push(Update::Object(key, bgp.map(Object::Node).map(Arc::new)));
+        }
+        updates.iter().for_each(|update| self.load_balancers.take_update(update));
+        self.update(updates);
     }
 
     fn take_dns_service(&mut self, name: &str, object: Option<Value>) {
@@ -636,15 +655,15 @@ impl Reader {
         self.update([Update::ServiceRanges(self.service_ranges.values().flatten().copied().collect())]);
     }
 
-    /// Makes the writer publish flannel's annotations for this node while some node runs flannel. If the network
-    /// enforces policies, also starts watching the Pods of those nodes.
-    fn note_flannel(&mut self) {
-        let vni = self.vni.filter(|_| self.nodes.has_flannel());
-        if vni != self.flannel {
-            self.flannel = vni;
-            self.write(Write::Flannel(vni));
+    /// Makes the writer describe this node to the previous network during a migration. If the network enforces policies, also
+    /// starts watching the Pods of that network's nodes.
+    fn note_sharing(&mut self) {
+        let sharing = self.unmigrated.sharing();
+        if sharing != self.sharing {
+            self.sharing = sharing;
+            self.write(Write::Sharing(sharing));
         }
-        if self.has_policy && self.nodes.has_flannel() {
+        if self.has_policy && self.unmigrated.is_migrating() {
             self.follow_on_demand(UNMIGRATED_PODS, SharedReader::follow_unmigrated_pods);
         }
     }
@@ -678,8 +697,11 @@ impl Reader {
         }
         if let Some(network) = versions.last().filter(|network| may_use_pod_cidrs(&network.name)) {
             self.has_policy = versions.iter().any(|network| network.policy);
-            self.vni = Some(network.vxlan.vni);
-            self.note_flannel();
+            self.write(Write::IgnorePodCidrs(network.ignore_pod_cidrs));
+            for node in self.unmigrated.take_network(network.clone()) {
+                self.refresh_unmigrated(&node);
+            }
+            self.note_sharing();
         }
         // Block the initial sync if a network has no valid version, because a starting agent would shut down its pods.
         // A newly created network other than `default` has no pods yet, so it does not block.

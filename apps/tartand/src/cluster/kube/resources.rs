@@ -1,5 +1,6 @@
 //! The API paths of the resources that agents watch and write.
 
+use tartan_objects::apiserver::migration::{PHASE_LABEL, Phase};
 use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_store_kube::Resource;
 
@@ -25,9 +26,10 @@ pub(super) fn nodes() -> Resource {
     Resource::builtin(CORE, "nodes")
 }
 
-/// The Nodes that the agent's DaemonSet excludes, because they still run another network plugin during a migration.
-pub(super) fn nodes_without_agent() -> Resource {
-    nodes().with_label("tartan.dev/agent", "disabled")
+/// The Nodes that still run another network plugin, or are moving between that plugin and Tartan.
+pub(super) fn unmigrated_nodes() -> Resource {
+    let phases = [Phase::Previous, Phase::Stopped, Phase::Moving].map(Phase::label);
+    nodes().with_label_in(PHASE_LABEL, phases.into_iter().flatten().map(String::from).collect())
 }
 
 /// The Events in a namespace. Events for cluster-scoped objects are in the namespace `default`.
@@ -58,7 +60,13 @@ pub(super) fn service_ranges() -> Resource {
     Resource::builtin("/apis/networking.k8s.io/v1", "servicecidrs").optional()
 }
 
-/// Calico's BlockAffinities, which record the address blocks that Calico has assigned to nodes.
+/// Calico's records of its address blocks.
+pub(super) fn ipam_blocks() -> Resource {
+    let [_, stored] = CALICO;
+    Resource::custom(stored, "ipamblocks").optional()
+}
+
+/// Calico's index of each node's IPAMBlocks.
 pub(super) fn block_affinities() -> Resource {
     let [_, stored] = CALICO;
     Resource::custom(stored, "blockaffinities").optional()

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tartan_api::verb::ReleasedBlock;
-use tartan_model::Vni;
 use tartan_objects::apiserver::{AddressBlock, KubeNode, NodeEndpoints, NodeState};
 use tartan_store_kube::{KubeClient, KubeError, Pauses};
 use tracing::{info, warn};
@@ -16,11 +15,12 @@ use tracing::{info, warn};
 use crate::cluster::kube::blocks::{BlockTask, Blocks};
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::degradations::OwnDegradations;
+use crate::cluster::kube::migration::Sharing;
 use crate::cluster::kube::networks::Networks;
 use crate::cluster::kube::nodes::AddressSources;
 use crate::cluster::kube::notices::{Notice, Notices};
 use crate::cluster::kube::own::OwnObjects;
-use crate::cluster::kube::{flannel, resources};
+use crate::cluster::kube::resources;
 use crate::cluster::{ClusterCommand, ClusterEvent, LeaveDecision, NodeHealth};
 use crate::node::Identity;
 use crate::reply::error_chain;
@@ -53,8 +53,10 @@ pub(super) enum Write {
     Sources(AddressSources),
     /// Start another watch. Watch callbacks have no client, so they cannot do this themselves.
     Follow(Follow),
-    /// The VNI shared with nodes that run flannel, or `None` if there are no such nodes.
-    Flannel(Option<Vni>),
+    /// The previous network, or `None` if the cluster is not migrating.
+    Sharing(Option<Sharing>),
+    /// The setting `ignorePodCIDRs` of the network `default`.
+    IgnorePodCidrs(bool),
     /// A block that this node claimed under a previous ID.
     Adopt(Box<AddressBlock>),
     /// An Event or a status condition to write for an object.
@@ -71,7 +73,7 @@ pub(super) struct Writer {
     is_synced: bool,
     has_left: bool,
     node: Option<Box<KubeNode>>,
-    flannel: Option<Vni>,
+    sharing: Option<Sharing>,
     own: OwnObjects,
     degradations: OwnDegradations,
     networks: Networks,
@@ -97,7 +99,7 @@ impl Writer {
             is_synced: false,
             has_left: false,
             node: None,
-            flannel: None,
+            sharing: None,
             notices: Notices::default(),
             retry_at: None,
             pauses: Pauses::default(),
@@ -153,7 +155,11 @@ impl Writer {
             Write::LostNetwork(name) => self.networks.mark_lost(name),
             Write::Sources(sources) => self.blocks.set_sources(sources),
             Write::Follow(follow) => follow(&self.client),
-            Write::Flannel(vni) => self.flannel = vni,
+            Write::Sharing(sharing) => {
+                self.sharing = sharing;
+                self.blocks.set_mirroring(matches!(sharing, Some(Sharing::Calico { .. })));
+            }
+            Write::IgnorePodCidrs(ignores) => self.blocks.ignores_pod_cidrs = ignores,
             Write::Adopt(block) => self.blocks.add(BlockTask::Adopt(block)),
             Write::Notice(notice) => self.notices.schedule(notice, now),
             Write::Health(health) => self.notices.take_health(health, now),
@@ -234,20 +240,22 @@ impl Writer {
     fn write_objects(&mut self, node: &KubeNode, now: Instant) -> Result<(), KubeError> {
         // Restore networks first: `tartan create-network` treats a network as deleted if NodeStates exist without it.
         let restored = self.networks.restore(&self.client);
-        self.blocks.write(&self.client, node, &self.connection, now)?;
+        // Other nodes' policies need this node's pods even while it can claim no block.
+        let claimed = self.blocks.write(&self.client, node, &self.connection, now);
         self.own.set_pod_cidrs(self.blocks.taken());
         self.own.write_state(&self.client, node, now)?;
         self.write_annotations(node)?;
         for update in self.own.write_endpoints(&self.client, node, now)? {
             self.connection.report(ClusterEvent::Update(update));
         }
-        restored
+        claimed.and(restored)
     }
 
-    /// Writes flannel's annotations to the Node if they differ. Removes them once no node runs flannel.
+    /// Writes the previous network's annotations to the Node if they differ. They stay after the last move, for an undo.
     fn write_annotations(&self, node: &KubeNode) -> Result<(), KubeError> {
-        let Some(state) = self.own.state() else { return Ok(()) };
-        let wanted = flannel::annotation_changes(&node.metadata.annotations, &state.spec.node, self.flannel);
+        let Some((state, sharing)) = self.own.state().zip(self.sharing) else { return Ok(()) };
+        let mut wanted = sharing.annotations(&state.node(), &self.blocks.mirrored());
+        wanted.retain(|name, value| node.annotation(name) != Some(value));
         if wanted.is_empty() {
             return Ok(());
         }

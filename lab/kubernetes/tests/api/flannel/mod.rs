@@ -60,6 +60,14 @@ fn policies_match_the_pods_of_nodes_that_have_not_moved() {
         assert_eq!(crate::changes::edit(agents, &json!({"vxlan": {"port": 4789}}))["reason"], "Held");
         kubectl(&["label", "pod", "old-2", "app-"]);
         wait_until("it is denied without its label", SYNC_TIMEOUT, || verdicts() == [false, false]);
+
+        crate::calico::create_defaults(agents, "Never");
+        agents
+            .write(&[crate::calico_kinds::object("IPPool", "mine", &json!({"cidr": "10.9.0.0/16"}))])
+            .unwrap();
+        let lab = tartan_scenarios::Lab::borrowed(&agents.name().to_string());
+        let (_, message) = crate::stage::wait_for_condition(&lab, "n1", "BgpObjectsWithoutEffect");
+        assert!(message.contains(": IPPool mine;"), "Canal's own objects do not count: {message}");
     });
 }
 
@@ -72,9 +80,17 @@ fn add_pod(agents: &Agents, node: &str) -> Pod {
 /// Migrates one node from flannel to Tartan with the steps of the guide.
 fn migrate_node(agents: &Agents, node: &FlannelNode<'_>) {
     let name = node.name().parse().unwrap();
+    let label = |change| {
+        run(&mut agents.control().kubectl(&["label", "node", &node.name(), "--overwrite", change])).unwrap()
+    };
+    let probe = Probe::start(&netns(agents, "on-n1"), node.pod().1, Duration::from_millis(10));
+    for phase in ["tartan.dev/agent=stopped", "tartan.dev/agent=moving"] {
+        label(phase);
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    assert!(probe.finish().lost.is_empty(), "the node was dropped while its flannel tunnel still worked");
     // Simulate draining the node by removing its pod.
     node.run("ip link delete pod");
-    run(&mut agents.control().kubectl(&["label", "node", &node.name(), "tartan.dev/agent-"])).unwrap();
     agents.adopt(&name, node.number.into()).unwrap();
     wait_until("the agent reports the conflicting VXLAN device", SYNC_TIMEOUT, || {
         let status = agent::status(agents.name(), &name);
@@ -82,6 +98,7 @@ fn migrate_node(agents: &Agents, node: &FlannelNode<'_>) {
     });
     node.run("ip link delete flannel.1; ip link delete cni0");
     agent::wait_until_healthy(agents.name(), &name, 1, SYNC_TIMEOUT, &|| Ok(())).unwrap();
+    label("tartan.dev/agent-");
 }
 
 /// Waits until every pod reaches every other pod. Meanwhile it simulates flanneld's route updates on the nodes that still run

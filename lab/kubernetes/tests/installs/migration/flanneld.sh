@@ -9,6 +9,7 @@ prefix=flannel.alpha.coreos.com
 subnet=$(kubectl get node "$NODE" --output='jsonpath={.spec.podCIDR}')
 
 echo 1 >/proc/sys/net/ipv4/ip_forward
+# flanneld adopts an existing device, and exits if a device of another name has its VNI.
 [ -e /sys/class/net/flannel.1 ] || ip link add flannel.1 type vxlan id 1 local "$ADDRESS" dev eth0 dstport 8472 nolearning
 ip address replace "${subnet%/*}/32" dev flannel.1
 ip link set flannel.1 up

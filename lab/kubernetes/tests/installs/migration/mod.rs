@@ -1,154 +1,203 @@
-//! Tests migrating a cluster from flannel with `kubectl tartan migrate` while traffic flows.
+//! Tests of `kubectl tartan migrate` with simulated networks, while traffic flows.
 
-mod flannel;
+mod stand_in;
+mod traffic;
 
-use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
+use std::process::Stdio;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use serde_json::json;
 use tartan_kubernetes::{Options, PLAIN};
-use tartan_scenarios::{Probe, inside, wait_until};
+use tartan_scenarios::Probe;
 
-use crate::common::{Restore, Shared, WAIT_TIMEOUT};
+use crate::common::Shared;
+use stand_in::StandIn;
+use traffic::{NODES, answers, apply, server, targets, wait_until_all_answer, with_probes, with_webhook};
 
-const NODES: [&str; 3] = ["control", "n1", "n2"];
-const HOST_PORT: u16 = 8080;
-/// The probe's connect timeout. It is shorter than TCP's first retransmission timeout, so that one lost packet fails the probe.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(950);
+const FORWARD: &[&str] = &[];
+const UNDO: &[&str] = &["--undo"];
 
-/// Returns a DaemonSet and its Service. The DaemonSet runs on one node, and serves that node's name over HTTP, also on a host
-/// port.
-fn server(node: &str) -> [Value; 2] {
-    let (labels, metadata) = (json!({"app": node}), json!({"name": node, "namespace": "default"}));
-    let command = ["sh", "-c", &format!("echo {node} >/tmp/index.html; exec busybox httpd -f -p 80 -h /tmp")];
-    let container = json!({"name": "c", "image": PLAIN, "command": command, "ports": [{"containerPort": 80, "hostPort": HOST_PORT}]});
-    let pod = json!({
-        "nodeSelector": {"kubernetes.io/hostname": node}, "tolerations": [{"operator": "Exists"}],
-        "terminationGracePeriodSeconds": 1, "containers": [container],
-    });
-    let template = json!({"metadata": {"labels": labels}, "spec": pod});
-    [
-        json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": {"selector": {"matchLabels": labels}, "template": template}}),
-        json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"selector": labels, "ports": [{"port": 80}]}}),
-    ]
+fn refusal(cluster: &Shared, words: &[&str]) -> String {
+    format!("{:#}", cluster.kubectl(&[&["tartan", "migrate", "--yes"], words].concat()).unwrap_err())
 }
 
-/// Returns the three addresses of a node's server: its pod IP, its cluster IP, and its host port.
-fn targets(cluster: &Shared, node: &str) -> Option<[SocketAddr; 3]> {
-    let pod = &cluster.json(&["get", "pods", "--selector", &format!("app={node}")])["items"][0]["status"];
-    let service = cluster.json(&["get", "service", node]);
-    let target =
-        |address: &Value, port| Some(SocketAddr::new(address.as_str()?.parse::<IpAddr>().ok()?, port));
-    Some([
-        target(&pod["podIP"], 80)?,
-        target(&service["spec"]["clusterIP"], 80)?,
-        target(&pod["hostIP"], HOST_PORT)?,
-    ])
+/// Starts a cluster with a previous network and with servers, and installs Tartan as the command advises.
+fn start(previous: StandIn) -> Option<Shared> {
+    let cluster = Shared::bare(Options::default())?;
+    apply(&cluster, &previous.manifest());
+    apply(&cluster, &NODES.map(server).concat());
+    wait_until_all_answer(&cluster);
+    let advice = refusal(&cluster, &["n1"]);
+    cluster.ok(&["label", "nodes", "--all", "tartan.dev/agent=disabled"]);
+    let manifest = cluster.manifest(&suggested_flags(&advice)).unwrap();
+    cluster.load_image(&manifest).unwrap();
+    cluster.apply(&manifest).unwrap();
+    cluster.wait_for_installer().unwrap();
+    Some(cluster)
 }
 
-fn client_on(cluster: &Shared, node: &str) -> Option<PathBuf> {
-    cluster.running("default").ok()?.into_iter().find(|pod| pod.node == node).map(|pod| pod.netns)
-}
-
-fn answers(client: &Path, target: SocketAddr, node: &str) -> bool {
-    let get = || {
-        let mut stream = TcpStream::connect_timeout(&target, CONNECT_TIMEOUT).ok()?;
-        stream.set_read_timeout(Some(5 * CONNECT_TIMEOUT)).ok()?;
-        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").ok()?;
-        let mut page = String::new();
-        stream.read_to_string(&mut page).ok().map(|_| page)
-    };
-    inside(client, get).is_some_and(|page| page.trim_end().ends_with(node))
+/// Runs the command to its end, and checks that the node has nothing left of the other network.
+#[track_caller]
+fn complete(cluster: &Shared, node: &str, direction: &[&str]) {
+    cluster.ok(&[&["tartan", "migrate", node, "--yes"], direction].concat());
+    let names: &[&str] = if direction == UNDO { &["tartan", "proto 116"] } else { &PREVIOUS_NAMES };
+    assert_node_lacks(cluster, node, names);
 }
 
 #[track_caller]
-fn wait_until_all_answer(cluster: &Shared) {
-    for (from, to) in ["n1", "n2"].into_iter().flat_map(|from| NODES.map(|to| (from, to))) {
-        wait_until(&format!("a pod on {from} reaches the server on {to} in all ways"), WAIT_TIMEOUT, || {
-            let both = client_on(cluster, from).zip(targets(cluster, to));
-            both.is_some_and(|(client, targets)| targets.iter().all(|target| answers(&client, *target, to)))
-        });
+fn migrate(cluster: &Shared, node: &str, direction: &[&str]) {
+    with_probes(cluster, node, || complete(cluster, node, direction));
+}
+
+/// Kills the command when it announces the step with this number. Returns false if it has fewer steps.
+fn interrupt(cluster: &Shared, node: &str, direction: &[&str], step: usize) -> bool {
+    let mut command = cluster.control().kubectl(&[&["tartan", "migrate", node, "--yes"], direction].concat());
+    let mut child = command.process_group(0).stderr(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let mut steps = lines
+        .inspect(|line| assert!(!line.starts_with("error"), "{line}"))
+        .filter(|line| line.starts_with("node ") && !line.contains("still waiting"));
+    let next = steps.nth(step);
+    if let Some(next) = &next {
+        println!("interrupting {direction:?} at: {next}");
+        killpg(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGKILL).unwrap();
     }
+    child.wait().unwrap();
+    next.is_some()
 }
 
-/// Migrates a node while a pod on a second node probes the server on the third. Asserts that no probe is lost.
+const PREVIOUS_NAMES: [&str; 9] =
+    ["flannel", "cni0", "cbr0", "cni-hostport", "cni-dn", "cali", "proto 80", "k8s-pod-network", "hold"];
+
 #[track_caller]
-fn migrate(cluster: &Shared, node: &str, flags: &[&str]) {
-    let from = if node == "n1" { "n2" } else { "n1" };
-    let to = NODES.into_iter().find(|other| ![node, from].contains(other)).unwrap();
-    let (client, is_done) = (client_on(cluster, from).unwrap(), AtomicBool::new(false));
-    let probe = |target: SocketAddr| {
-        let (mut sent, mut lost) = (0, 0);
-        while !is_done.load(Ordering::Relaxed) {
-            (sent, lost) = (sent + 1, lost + u32::from(!answers(&client, target, to)));
-            thread::sleep(Duration::from_millis(50));
-        }
-        (target, sent, lost)
-    };
-    let outcomes = thread::scope(|scope| {
-        let stop = Restore(|| is_done.store(true, Ordering::Relaxed));
-        let probes = targets(cluster, to).unwrap().map(|target| scope.spawn(move || probe(target)));
-        cluster.ok(&[&["tartan", "migrate", node, "--yes"], flags].concat());
-        drop(stop);
-        probes.map(|probe| probe.join().unwrap())
-    });
-    println!("{node} {flags:?}: {outcomes:?}");
-    assert!(outcomes.iter().all(|(_, sent, lost)| *sent > 20 && *lost == 0), "{outcomes:?}");
-    assert_eq!(cluster.json(&["get", "node", node])["spec"].get("unschedulable"), None);
+fn assert_node_lacks(cluster: &Shared, node: &str, names: &[&str]) {
+    let node = cluster.all_nodes().into_iter().find(|it| it.name() == node).unwrap();
+    let script = "ip link; ip route; iptables-save; nft list tables; find /etc/cni /opt/cni /var/lib/cni; ls /run | grep -v tartan";
+    let state = node.shell(script).unwrap().to_lowercase();
+    let left: Vec<&str> = state.lines().filter(|line| names.iter().any(|name| line.contains(name))).collect();
+    assert!(left.is_empty(), "{}: {left:#?}", node.name());
+}
+
+#[track_caller]
+fn finish(cluster: &Shared) {
+    cluster.ok(&["tartan", "migrate", "--finish", "--yes"]);
+    let objects =
+        cluster.ok(&["get", "daemonsets,configmaps,clusterroles", "--all-namespaces", "--output=name"]);
+    let left = objects + &cluster.ok(&["get", "nodes", "--output=jsonpath={.items[*].metadata.annotations}"]);
+    assert!(!["flannel", "canal", "calico", "migration"].iter().any(|name| left.contains(name)), "{left}");
+    cluster.wait_until_healthy_cluster();
     wait_until_all_answer(cluster);
-}
-
-#[track_caller]
-fn assert_nothing_is_left(cluster: &Shared) {
-    for node in cluster.all_nodes() {
-        let script = "ip link; ip route; iptables-save; find /etc/cni /opt/cni /var/lib/cni; ls /run";
-        let state = node.shell(script).unwrap().to_lowercase();
-        let left: Vec<&str> = state
-            .lines()
-            .filter(|line| {
-                ["flannel", "cni0", "cbr0", "cni-hostport", "cni-dn"].iter().any(|name| line.contains(name))
-            })
-            .collect();
-        assert!(left.is_empty(), "{}: {left:#?}", node.name());
-    }
-    wait_until("no Node has annotations of flannel or of the migration", WAIT_TIMEOUT, || {
-        let annotations = cluster.ok(&["get", "nodes", "--output=jsonpath={.items[*].metadata.annotations}"]);
-        !annotations.contains("flannel") && !annotations.contains("migration")
-    });
 }
 
 /// Returns the flags of the `tartan manifest` command that an error message suggests, without their shell quotes.
 fn suggested_flags(message: &str) -> Vec<&str> {
-    let flags = message.split_once("use: tartan manifest ").unwrap().1.lines().next().unwrap();
+    let flags = message.split_once("tartan manifest ").unwrap().1.split(['|', '\n']).next().unwrap();
     let parts = flags.split('\'').enumerate();
     parts
         .flat_map(|(i, part)| if i % 2 == 1 { vec![part] } else { part.split_whitespace().collect() })
         .collect()
 }
 
+/// Moves all nodes, and the control plane's node back and forth again.
+fn move_all(cluster: &Shared) {
+    with_webhook(cluster, || {
+        migrate(cluster, "n1", FORWARD);
+        let nodes = cluster.json(&["tartan", "nodes"]);
+        assert!(nodes.as_array().unwrap().iter().all(|node| node["alive"] == true), "{nodes:#}");
+        assert!(refusal(cluster, &["--finish"]).contains("have not moved"));
+        migrate(cluster, "n2", FORWARD);
+        for direction in [FORWARD, UNDO, FORWARD, FORWARD] {
+            migrate(cluster, "control", direction);
+        }
+    });
+    finish(cluster);
+}
+
+/// Interrupts both directions after each step, and then continues in both. The control plane's node moves, between a node of
+/// each network, and needs them to admit every pod.
+fn interrupt_every_step(previous: StandIn) {
+    let Some(cluster) = start(previous) else { return };
+    with_webhook(&cluster, || {
+        migrate(&cluster, "n1", FORWARD);
+        for step in 1.. {
+            let mut was_interrupted = false;
+            for (first, second) in [(FORWARD, UNDO), (FORWARD, FORWARD), (UNDO, FORWARD), (UNDO, UNDO)] {
+                with_probes(&cluster, "control", || {
+                    was_interrupted |= interrupt(&cluster, "control", first, step);
+                    complete(&cluster, "control", second);
+                });
+                // A move has more steps than an undo.
+                if !was_interrupted {
+                    return assert!(step > 8, "only {step} steps were seen");
+                }
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn interrupted_moves_from_flannel_can_be_finished_and_undone() {
+    interrupt_every_step(StandIn::Flannel);
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn interrupted_moves_from_calico_can_be_finished_and_undone() {
+    interrupt_every_step(StandIn::Calico);
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn nodes_move_from_canal_and_back_without_losing_a_probe() {
+    let Some(cluster) = start(StandIn::Canal) else { return };
+    move_all(&cluster);
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn nodes_move_from_calico_and_back_without_losing_a_probe() {
+    let Some(cluster) = start(StandIn::Calico) else { return };
+    migrate(&cluster, "n1", FORWARD);
+    assert!(create_block_as_agent(&cluster, "n2").unwrap_err().to_string().contains("only for its own node"));
+    create_block_as_agent(&cluster, "n1").unwrap();
+    move_all(&cluster);
+    assert!(create_block_as_agent(&cluster, "n1").unwrap_err().to_string().contains("cannot create"));
+    assert_eq!(
+        cluster.ok(&["get", "ipamblocks,blockaffinities,ippools", "--output=name"]).trim(),
+        "ippool.crd.projectcalico.org/default-ipv4-ippool"
+    );
+}
+
+/// Asks whether the agent of `n1` may create an IPAMBlock for a node.
+fn create_block_as_agent(cluster: &Shared, node: &str) -> anyhow::Result<()> {
+    let mut config = cluster.json(&["config", "view", "--raw"]);
+    config["users"][0]["user"]["as"] = "system:serviceaccount:tartan-system:tartan".into();
+    config["users"][0]["user"]["as-user-extra"] = json!({"authentication.kubernetes.io/node-name": ["n1"]});
+    let file = cluster.control().folder().join("agent.json");
+    std::fs::write(&file, config.to_string())?;
+    let block = crate::common::calico_kinds::object(
+        "IPAMBlock",
+        "test",
+        &json!({"affinity": format!("host:{node}")}),
+    );
+    let mut create =
+        cluster.control().kubectl(&["create", "--dry-run=server", "--filename=-", "--kubeconfig"]);
+    tartan_kubernetes::feed(create.arg(file), &block.to_string())
+}
+
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn nodes_move_from_flannel_and_back_without_losing_a_probe() {
-    let Some(cluster) = Shared::bare(Options::default()) else { return };
-    cluster.apply(&flannel::manifest().to_string()).unwrap();
-    cluster
-        .apply(&json!({"apiVersion": "v1", "kind": "List", "items": NODES.map(server).concat()}).to_string())
-        .unwrap();
-    wait_until_all_answer(&cluster);
-    let refusal = |words: &[&str]| {
-        format!("{:#}", cluster.kubectl(&[&["tartan", "migrate", "--yes"], words].concat()).unwrap_err())
-    };
-    assert!(refusal(&["n1"]).contains("tartan manifest --preset flannel"));
-    cluster.ok(&["label", "nodes", "--all", "tartan.dev/agent=disabled"]);
+    let Some(cluster) = start(StandIn::Flannel) else { return };
     let wrong = cluster.manifest(&["--set=vxlan.vni=7", "--set=pools=[{cidr: 10.250.0.0/16}]"]).unwrap();
-    cluster.load_image(&wrong).unwrap();
     cluster.apply(&wrong).unwrap();
     cluster.wait_for_installer().unwrap();
-    let refused = refusal(&["n1"]);
+    let refused = refusal(&cluster, &["n1"]);
     assert!(refused.contains("does not fit flannel in: vxlan, pools"), "{refused}");
     cluster.apply(&cluster.manifest(&suggested_flags(&refused)).unwrap()).unwrap();
     cluster.wait_for_installer().unwrap();
@@ -174,25 +223,12 @@ fn nodes_move_from_flannel_and_back_without_losing_a_probe() {
         "--selector=app=pinned",
         "--min-available=1",
     ]);
-    let stopped = refusal(&["n1", "n2", "--drain-timeout=2s"]);
-    assert!(stopped.contains("stopped at node n1") && !stopped.contains("node n2: "), "{stopped}");
+    let stopped = refusal(&cluster, &["n1", "n2", "--drain-timeout=2s"]);
+    assert!(stopped.contains("stopped at node n1") && !stopped.contains("node n2: checking"), "{stopped}");
+    assert!(stopped.contains("PodDisruptionBudget kube-public/pinned"), "{stopped}");
     cluster.ok(&["delete", "pdb,deployment", "pinned", "--namespace=kube-public"]);
 
-    migrate(&cluster, "n1", &[]);
-    let nodes = cluster.json(&["tartan", "nodes"]);
-    assert!(nodes.as_array().unwrap().iter().all(|node| node["alive"] == true), "{nodes:#}");
-    migrate(&cluster, "n2", &[]);
-    migrate(&cluster, "control", &[]);
-    assert_nothing_is_left(&cluster);
-    migrate(&cluster, "n2", &["--undo"]);
-    assert!(
-        !cluster.nodes()[1].shell("ip link; nft list tables; ls /etc/cni/net.d").unwrap().contains("tartan")
-    );
-    migrate(&cluster, "n2", &[]);
-    cluster.ok(&["tartan", "migrate", "n2", "--yes"]);
-    cluster.ok(&["delete", "daemonset", "kube-flannel-ds", "--namespace=kube-system"]);
-    assert_nothing_is_left(&cluster);
-    cluster.wait_until_healthy_cluster();
+    move_all(&cluster);
 
     turn_on_policy(&cluster);
     let network = cluster.network();
@@ -201,7 +237,9 @@ fn nodes_move_from_flannel_and_back_without_losing_a_probe() {
         wait_until_all_answer(&cluster);
     }
     cluster.wait_until_healthy_cluster();
-    assert_nothing_is_left(&cluster);
+    for node in NODES {
+        assert_node_lacks(&cluster, node, &PREVIOUS_NAMES);
+    }
     assert_eq!(cluster.network(), network);
 }
 

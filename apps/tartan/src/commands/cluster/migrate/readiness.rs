@@ -1,0 +1,79 @@
+//! The checks before a move. They use only the Kubernetes API, and change nothing.
+
+use anyhow::Result;
+
+use super::installation::Installation;
+use super::node::{MARKER, Node};
+use super::objects::{annotation, is_linux, is_ready, name, phase};
+use super::policies;
+use super::previous::{Findings, Previous};
+use super::workloads::Workloads;
+use crate::client::kubectl::Kubectl;
+use crate::commands::cluster::helper_pod::{Access, HelperPod};
+use crate::input::usage::Usage;
+use tartan_objects::apiserver::migration::Phase;
+
+/// The cluster whose nodes are about to move.
+pub(super) struct Readiness<'a> {
+    pub(super) cluster: &'a Kubectl,
+    pub(super) previous: &'a dyn Previous,
+    pub(super) tartan: Option<&'a Installation>,
+    pub(super) is_undo: bool,
+}
+
+impl Readiness<'_> {
+    /// Checks the cluster, and these nodes.
+    pub(super) fn check(&self, nodes: &[String]) -> Result<Findings> {
+        let mut findings = Findings::default();
+        let workloads = Workloads::read(self.cluster)?;
+        self.previous.check(self.cluster, &mut findings)?;
+        if let Some(tartan) = self.tartan.filter(|_| findings.problems.is_empty()) {
+            tartan.check(self.cluster, self.previous, self.is_undo, &mut findings)?;
+        }
+        if !self.is_undo {
+            let selected = ["Namespace", "Pod", "Service"].into_iter().flat_map(|kind| workloads.all(kind));
+            policies::check(&policies::list(self.cluster)?, selected, self.tartan, &mut findings);
+        }
+        for node in nodes {
+            let Findings { problems, warnings } = self.check_node(node, &workloads)?;
+            findings.problems.extend(problems.iter().map(|problem| format!("node {node}: {problem}")));
+            findings.warnings.extend(warnings.iter().map(|warning| format!("node {node}: {warning}")));
+        }
+        Ok(findings)
+    }
+
+    pub(super) fn check_node(&self, node: &str, workloads: &Workloads) -> Result<Findings> {
+        let Some(object) = workloads.all("Node").find(|object| name(object) == node) else {
+            return Err(Usage(format!("there is no node {node}; `kubectl get nodes` lists them")).into());
+        };
+        let mut findings = Findings::default();
+        if !is_linux(object) {
+            findings.problems.push("Tartan runs only on Linux".into());
+        }
+        let goal = if self.is_undo { Phase::Previous } else { Phase::Done };
+        let has_arrived = self.tartan.is_some() && phase(object) == goal;
+        // Nothing may keep an interrupted move from continuing.
+        if has_arrived || annotation(object, MARKER).is_some() {
+            return Ok(findings);
+        }
+        if !is_ready(object) {
+            findings.problems.push("it is not ready".into());
+        }
+        workloads.check(node, &mut findings);
+        if let Err(failure) = (Node { cluster: self.cluster, name: node }).run_drain("--dry-run=client") {
+            findings.problems.push(failure.message);
+        }
+        if let Err(error) = self.previous.check_room(self.cluster, object) {
+            findings.problems.push(format!("{error:#}"));
+        }
+        if let Some(Installation { agents, .. }) = self.tartan
+            && let Err(failure) = (HelperPod { agents, node, purpose: "check", access: Access::Host })
+                .check_admission(self.cluster)
+        {
+            findings
+                .problems
+                .push(format!("the API server refuses the pods that move the node: {}", failure.message));
+        }
+        Ok(findings)
+    }
+}

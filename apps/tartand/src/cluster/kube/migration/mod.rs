@@ -1,0 +1,15 @@
+//! Shares the pod network with nodes that still run flannel, Canal or Calico (docs/decisions/0048-live-migration.md).
+
+mod calico;
+mod flannel;
+mod mirrors;
+mod nodes;
+mod peer;
+mod pods;
+mod sharing;
+
+pub(super) use mirrors::Mirrors;
+pub(super) use nodes::UnmigratedNodes;
+pub(super) use peer::Peer;
+pub(super) use pods::{AttachedPod, UnmigratedPods};
+pub(super) use sharing::Sharing;

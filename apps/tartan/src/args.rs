@@ -277,7 +277,7 @@ Examples:
         #[command(subcommand)]
         verb: ImportVerb,
     },
-    /// Move Kubernetes nodes from flannel, Canal or Calico to Tartan, or back
+    /// Move Kubernetes nodes from flannel, Canal or Calico, or back
     Migrate(Migrate),
     /// Label nodes, or remove them from the cluster
     #[command(after_help = "Examples:\n  tartan node label n1 rack=r1\n  tartan node leave")]

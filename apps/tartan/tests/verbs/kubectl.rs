@@ -42,12 +42,12 @@ case "$*" in
     echo 'Error from server (NotFound): namespaces "tartan-system" not found' >&2
     exit 1 ;;
 "get --output=json daemonsets "*) cat "$here/daemonsets.json" 2>/dev/null || echo '{"items": []}' ;;
-"get --output=json nodes") cat "$here/nodes.json" 2>/dev/null || echo '{"items": []}' ;;
+"get --output=json nodes" | "get --output=json nodes,"*) cat "$here/nodes.json" 2>/dev/null || echo '{"items": []}' ;;
 "get --output=json pod uninstall-"*) echo '{"status": {"phase": "Succeeded"}}' ;;
 "get --output=json pod "*) echo '{"spec": {"nodeName": "n2"}}' ;;
 "get --output=json configmap "*) cat "$here/configmap-$4.json" ;;
-"get --output=json node "*) cat "$here/node.json" ;;
-"get --output=json servicecidrs") cat "$here/servicecidrs.json" 2>/dev/null || { cat "$here/error" >&2; exit 1; } ;;
+"get --output=json configmaps "*) cat "$here/configmaps.json" ;;
+"get --output=json servicecidrs "*) cat "$here/servicecidrs.json" 2>/dev/null || { cat "$here/error" >&2; exit 1; } ;;
 *"get --output=json "*) echo '{"items": []}' ;;
 "create "*) cat >>"$here/created" ;;
 "logs "*) printf 'This will be done:\n{\n"removed": ["a"], "blocks": [], "restored": [], "kept": [], "failed": []\n}\n' ;;
@@ -295,17 +295,18 @@ fn serve_metrics_exits_on_sigterm() {
 
 /// Returns a cluster whose only node runs flannel, and in which Tartan is installed.
 fn running_flannel() -> Cluster {
-    let cluster = Cluster::of(Vec::new());
+    let cluster = Cluster::installed(Vec::new());
+    let agents: Value = serde_json::from_str(&cluster.read("daemonset.json")).unwrap();
     let pod = json!({
         "containers": [{"name": "kube-flannel", "args": ["--ip-masq"]}],
         "volumes": [{"configMap": {"name": "flannel"}}],
     });
     let flannel =
         json!({"metadata": {"name": "flannel", "namespace": "flannel"}, "spec": {"template": {"spec": pod}}});
-    cluster
-        .write("daemonsets.json", &json!({"items": [flannel, {"metadata": {"name": "tartan"}}]}).to_string());
+    cluster.write("daemonsets.json", &json!({"items": [flannel, agents]}).to_string());
     let config = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
-    cluster.write("configmap-flannel.json", &json!({"data": {"net-conf.json": config}}).to_string());
+    let config = json!({"metadata": {"name": "flannel"}, "data": {"net-conf.json": config}});
+    cluster.write("configmaps.json", &json!({"items": [config]}).to_string());
     let network =
         "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, spec: {}}";
     cluster.write("configmap-tartan.json", &json!({"data": {"network.yaml": network}}).to_string());
@@ -317,6 +318,7 @@ fn running_flannel() -> Cluster {
 fn set_node(cluster: &Cluster, edit: impl Fn(&mut Value)) {
     let annotations = json!({"flannel.alpha.coreos.com/backend-type": "vxlan", "flannel.alpha.coreos.com/public-ip": "192.0.2.1"});
     let mut node = json!({
+        "kind": "Node",
         "metadata": {"name": "n1", "labels": {"tartan.dev/agent": "disabled"}, "annotations": annotations},
         "status": {
             "conditions": [{"type": "Ready", "status": "True"}],
@@ -324,7 +326,6 @@ fn set_node(cluster: &Cluster, edit: impl Fn(&mut Value)) {
         },
     });
     edit(&mut node);
-    cluster.write("node.json", &node.to_string());
     cluster.write("nodes.json", &json!({"items": [node]}).to_string());
 }
 
@@ -332,9 +333,8 @@ fn set_node(cluster: &Cluster, edit: impl Fn(&mut Value)) {
 fn assert_migration_is_refused(cluster: &Cluster, cause: &str) {
     let ran = cluster.kubectl_tartan(&["migrate", "n1", "--yes"]);
     assert!(ran.code != 0 && ran.stderr.contains(cause), "{}", ran.stderr);
-    let is_read_only = |line: &str| {
-        line.starts_with("get ") || line.starts_with("config ") || line.contains("--dry-run=client")
-    };
+    let is_read_only =
+        |line: &str| line.starts_with("get ") || line.starts_with("config ") || line.contains("--dry-run=");
     assert!(cluster.read("asked").lines().all(is_read_only), "{}", cluster.read("asked"));
 }
 
@@ -360,4 +360,10 @@ fn migrate_changes_nothing_if_a_node_is_not_prepared() {
     assert_migration_is_refused(&cluster, "--set interface=");
     set_node(&cluster, |node| node["metadata"]["labels"] = json!({}));
     assert_migration_is_refused(&cluster, "both networks run on n1");
+    let ran = cluster.kubectl_tartan(&["migrate", "--finish", "--yes"]);
+    assert!(
+        ran.stderr.contains("have not moved") && !cluster.read("asked").contains("\ndelete "),
+        "{}",
+        ran.stderr
+    );
 }

@@ -13,8 +13,8 @@ use crate::common::{Shared, WAIT_TIMEOUT};
 const CAPABILITIES: u64 = 1 << 10 | 1 << 12 | 1 << 13 | 1 << 21;
 /// Resources and verbs that agents do not use in this cluster while it is healthy.
 /// `apps/tartand/tests/integration/kube/rights.rs` checks that agents use all their permissions.
-const RARE: [&str; 7] =
-    ["addressblocks", "blockaffinities", "delete", "endpoints", "events", "get", "services"];
+const RARE: [&str; 8] =
+    ["addressblocks", "blockaffinities", "delete", "endpoints", "events", "get", "ipamblocks", "services"];
 /// The prefix of the pseudo-resources for tiered policies. Only Calico's own API server checks permissions on them.
 const TIER_PREFIX: &str = "tier.";
 

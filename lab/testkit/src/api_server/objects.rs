@@ -61,22 +61,25 @@ impl Key {
 
 /// Field and label selectors. An object matches if it has all the given values.
 #[derive(Default)]
-pub(crate) struct Selection(Vec<(String, String)>);
+pub(crate) struct Selection(Vec<(String, Vec<String>)>);
 
 impl Selection {
-    /// Adds the terms of a label selector or a field selector from a query string.
+    /// Adds the terms of a label selector or a field selector from a query string. A term with `in` must be the only one.
     pub(crate) fn add(&mut self, is_label: bool, text: &str) {
-        for (field, value) in text.split(',').filter_map(|part| part.split_once('=')) {
+        let set = text.strip_suffix(')').and_then(|text| text.split_once(" in ("));
+        for (field, values) in text.split(',').filter_map(|part| part.split_once('=')).chain(set) {
             let pointer = match is_label {
                 true => format!("/metadata/labels/{}", field.replace('/', "~1")),
                 false => format!("/{}", field.replace('.', "/")),
             };
-            self.0.push((pointer, value.into()));
+            self.0.push((pointer, values.split(',').map(String::from).collect()));
         }
     }
 
     pub(crate) fn has(&self, object: &Value) -> bool {
-        self.0.iter().all(|(pointer, value)| object.pointer(pointer).and_then(Value::as_str) == Some(value))
+        self.0.iter().all(|(pointer, values)| {
+            object.pointer(pointer).is_some_and(|found| values.iter().any(|value| found == value))
+        })
     }
 }
 

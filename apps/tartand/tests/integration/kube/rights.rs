@@ -148,6 +148,8 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
     unused.retain(|right| {
         right.resource != "services/status" && (&*right.resource, &*right.verb) != ("leases", "update")
     });
+    // Agents of release 0.3.0 read these during an upgrade.
+    unused.retain(|right| right.resource != "blockaffinities");
     for missing in [OLDER, NEWER] {
         let server = start_server();
         server.reject_streaming_lists();

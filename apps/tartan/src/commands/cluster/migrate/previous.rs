@@ -1,4 +1,4 @@
-//! What a migration needs to know about the network that it replaces.
+//! The interface to the network that a migration replaces.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::client::kubectl::Kubectl;
 pub(super) struct Findings {
     /// The reasons to refuse the move.
     pub(super) problems: Vec<String>,
-    /// What the user should know before confirming it.
+    /// Warnings to show before the user confirms the move.
     pub(super) warnings: Vec<String>,
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct UnmigratedNodes {
     nodes: BTreeMap<String, KubeNode>,
     /// The routes that each IPAMBlock implies, by its name: to the whole block, and to each borrowed address.
     routes: BTreeMap<String, Vec<(String, Cidr)>>,
-    /// The same routes by node.
+    /// The blocks and borrowed addresses of each node, by Node name.
     calico_blocks: BTreeMap<String, BTreeSet<Cidr>>,
     /// The network `default`.
     network: Option<Network>,

@@ -1,4 +1,4 @@
-//! What an agent publishes for the previous network.
+//! Selects the Node annotations that an agent publishes for the previous network.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -190,8 +190,9 @@ impl Monitored for Installation {
         }
         if let Some(path) = self.foreign_config() {
             let message = format!(
-                "new pods get another network: the container runtime uses {}, which sorts before Tartan's file; remove it from \
-                 this node, and replace the pods that started with it",
+                "new pods get another network, and none of Tartan's policies: the container runtime uses {}, which sorts before \
+                 Tartan's file; remove it from this node, and replace the pods that started with it. During a migration, \
+                 `kubectl tartan migrate NODE` does both",
                 path.display()
             );
             out.add(Code::ForeignCniConfig, message);

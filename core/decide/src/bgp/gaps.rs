@@ -136,7 +136,7 @@ pub(crate) fn object_warnings(world: &World) -> Vec<Condition> {
     }
     if world.networks.iter().all(|network| network.bgp.is_none()) && !world.policy_inputs().speaks_bgp() {
         let objects = objects_for_bgp(world);
-        return Vec::from_iter((objects.count() > 0).then_some(Condition::IdleBgp { objects }));
+        return if objects.count() == 0 { Vec::new() } else { vec![Condition::IdleBgp { objects }] };
     }
     let named = world.objects.all::<calico::BgpPeer>().flat_map(|peer| {
         peer.spec.filters.iter().map(move |filter| (peer.metadata.name.clone(), filter.clone()))

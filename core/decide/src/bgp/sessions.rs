@@ -122,7 +122,9 @@ impl<'a> Sessions<'a> {
             let mut peer = BgpPeer::new(other.settings.asn, MAX_BLOCKS);
             let password = self.configuration.node_mesh_password.as_ref();
             peer.password = password.map(|source| source.secret_key_ref.clone());
-            peer.bfd = self.bfd.filter(|_| !other.node.is_unmigrated());
+            if !other.node.is_unmigrated() {
+                peer.bfd = self.bfd;
+            }
             // The routes to such a peer come from Calico's records. Its BIRD can also announce the kernel's routes to other
             // nodes, with a higher preference than those nodes do.
             if other.node.is_unmigrated()
@@ -192,7 +194,9 @@ impl<'a> Sessions<'a> {
         let is_reflector = node.is_some_and(|node| node.settings.cluster.is_some());
         let mut peer = BgpPeer::new(asn, if is_reflector { MAX_REFLECTED_PREFIXES } else { MAX_PREFIXES });
         peer.password = spec.password.as_ref().map(|source| source.secret_key_ref.clone());
-        peer.bfd = self.bfd.filter(|_| node.is_some_and(|other| !other.node.is_unmigrated()));
+        if node.is_some_and(|other| !other.node.is_unmigrated()) {
+            peer.bfd = self.bfd;
+        }
         peer.config.ttl_security = spec.ttl_security.and_then(NonZeroU8::new);
         peer.config.allowed_own_as = spec.num_allowed_local_as_numbers.unwrap_or_default() as usize;
         peer.config.restart_time = spec.max_restart_time.map(RestartTime::seconds);

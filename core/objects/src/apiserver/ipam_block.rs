@@ -67,12 +67,29 @@ impl IpamBlock {
             "affinity": format!("host:{}", node.name),
             "allocations": allocations,
             "unallocated": [],
-            "attributes": [{"handle_id": MIRROR_HANDLE, "secondary": {"node": node.name}}],
+            "attributes": [mirror_attribute(&node.name)],
             "deleted": false,
             "strictAffinity": false,
         });
         let metadata = KubeMeta::owned_by(node, IpamBlock::name(block));
         json!({"apiVersion": API_VERSION, "kind": "IPAMBlock", "metadata": metadata, "spec": spec})
+    }
+
+    /// Takes the free addresses of a node's mirror again. Addresses that Calico has assigned meanwhile stay with their pods.
+    /// Returns `None` if the object has no free address, or is not a block of this node.
+    pub fn refilled(mut object: Value, node: &str) -> Option<Value> {
+        let block = IpamBlock::deserialize(&object).ok()?;
+        if block.is_full() || block.node() != Some(node) {
+            return None;
+        }
+        let spec = object.get_mut("spec")?.as_object_mut()?;
+        let mut attributes = spec.get("attributes").and_then(Value::as_array).cloned().unwrap_or_default();
+        let allocations = block.spec.allocations.iter().map(|index| index.unwrap_or(attributes.len()));
+        spec.insert("allocations".into(), allocations.collect());
+        attributes.push(mirror_attribute(node));
+        spec.insert("attributes".into(), attributes.into());
+        spec.insert("unallocated".into(), json!([]));
+        Some(object)
     }
 
     /// Returns the BlockAffinity for a mirror.
@@ -89,6 +106,10 @@ impl IpamBlock {
     /// Returns the node to which the block is routed. Released blocks and the blocks of load balancers have none.
     pub fn node(&self) -> Option<&str> {
         self.spec.affinity.as_deref()?.strip_prefix("host:")
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.spec.allocations.iter().all(Option::is_some)
     }
 
     pub fn is_mirror(&self) -> bool {
@@ -109,6 +130,10 @@ impl IpamBlock {
     }
 }
 
+fn mirror_attribute(node: &str) -> Value {
+    json!({"handle_id": MIRROR_HANDLE, "secondary": {"node": node}})
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -120,6 +145,17 @@ mod tests {
         let block: IpamBlock = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
         assert_eq!(Vec::from_iter(block.borrowed()), [("10.0.0.6".parse().unwrap(), "n2")]);
         assert!(!block.is_mirror());
+    }
+
+    #[test]
+    fn refilling_keeps_an_address_that_calico_has_assigned() {
+        let attribute = json!({"handle_id": "h", "secondary": {"node": "n2"}});
+        let spec = json!({"cidr": "10.0.0.4/31", "affinity": "host:n1", "allocations": [null, 0], "attributes": [attribute]});
+        let released = json!({"metadata": {}, "spec": spec});
+        assert_eq!(IpamBlock::refilled(released.clone(), "n2"), None);
+        let block = IpamBlock::deserialize(IpamBlock::refilled(released, "n1").unwrap()).unwrap();
+        assert!(block.is_full() && block.is_mirror());
+        assert_eq!(Vec::from_iter(block.borrowed()), [("10.0.0.5".parse().unwrap(), "n2")]);
     }
 
     #[test]

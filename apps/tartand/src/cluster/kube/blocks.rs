@@ -101,8 +101,15 @@ impl Blocks {
         self.mirrors.iter().flat_map(Mirrors::blocks).copied().collect()
     }
 
+    /// Schedules a repair if the IPAMBlock of this name must be one of this node's mirrors.
+    pub(super) fn check_mirror(&mut self, name: &str) {
+        if self.mirrors.as_ref().is_some_and(|mirrors| mirrors.needs(name)) {
+            self.mirrors = None;
+        }
+    }
+
     fn mirrors_of(&mut self, network: &NetworkName) -> Option<&mut Mirrors> {
-        self.mirrors.as_mut().filter(|_| may_use_pod_cidrs(network))
+        if may_use_pod_cidrs(network) { self.mirrors.as_mut() } else { None }
     }
 
     pub(super) fn note_sync(&mut self, now: Instant) {

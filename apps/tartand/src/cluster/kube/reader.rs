@@ -606,7 +606,7 @@ impl Reader {
                 reader.follow(CALICO_BLOCKS, resources::ipam_blocks(), Reader::take_calico_block)
             });
         }
-        let labels = node.as_ref().filter(|_| name != self.name).map(|node| node.labels().clone());
+        let labels = if name == self.name { None } else { node.as_ref().map(|node| node.labels().clone()) };
         self.update(name.parse().map(|name| Update::UnmigratedNode(name, labels)));
         self.unmigrated.take_node(name, node);
         self.refresh_unmigrated(name);
@@ -617,7 +617,12 @@ impl Reader {
         for node in self.unmigrated.take_block(name, block.as_ref()) {
             self.refresh_unmigrated(&node);
         }
-        let foreign = block.filter(|block| !(block.is_mirror() && block.node() == Some(&self.name)));
+        let is_mirror =
+            block.as_ref().is_some_and(|block| block.is_mirror() && block.node() == Some(&self.name));
+        if !is_mirror || block.as_ref().is_some_and(|block| !block.is_full()) {
+            self.write(Write::CheckMirror(name.into()));
+        }
+        let foreign = if is_mirror { None } else { block };
         let foreign = foreign.map(|block| (block.cidr(), block.node().and_then(|node| node.parse().ok())));
         self.update([Update::CalicoBlock(name.into(), foreign)]);
     }

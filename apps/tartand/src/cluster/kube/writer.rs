@@ -55,6 +55,8 @@ pub(super) enum Write {
     Follow(Follow),
     /// The previous network, or `None` if the cluster is not migrating.
     Sharing(Option<Sharing>),
+    /// The name of an IPAMBlock that was deleted, or is not a full mirror of this node.
+    CheckMirror(String),
     /// The setting `ignorePodCIDRs` of the network `default`.
     IgnorePodCidrs(bool),
     /// A block that this node claimed under a previous ID.
@@ -159,6 +161,7 @@ impl Writer {
                 self.sharing = sharing;
                 self.blocks.set_mirroring(matches!(sharing, Some(Sharing::Calico { .. })));
             }
+            Write::CheckMirror(name) => self.blocks.check_mirror(&name),
             Write::IgnorePodCidrs(ignores) => self.blocks.ignores_pod_cidrs = ignores,
             Write::Adopt(block) => self.blocks.add(BlockTask::Adopt(block)),
             Write::Notice(notice) => self.notices.schedule(notice, now),

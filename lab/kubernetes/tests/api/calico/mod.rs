@@ -4,7 +4,10 @@ mod node;
 
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
+use tartan_model::Cidr;
+use tartan_objects::apiserver::IpamBlock;
 use tartan_scenarios::{Lab, wait_until};
 
 use crate::answers::only_from;
@@ -63,9 +66,8 @@ fn check_shared_network(agents: &Agents, calico: &CalicoNode<'_>, bgp_sessions: 
     agents.write(&[only_from("friend")]).unwrap();
     wait_until("the policy matches Calico's pods", SYNC_TIMEOUT, || verdicts() == [true, false]);
 
-    let block = tartan_model::Cidr::containing(web, 26).unwrap();
-    let affinity = tartan_objects::apiserver::IpamBlock::affinity_name("n1", block);
-    run(&mut agents.control().kubectl(&["get", "blockaffinity", &affinity])).unwrap();
+    let block = Cidr::containing(web, 26).unwrap();
+    check_repairs(agents, block);
 
     let lab = Lab::borrowed(&agents.name().to_string());
     let ask = |words: &[&str]| lab.verb("n1", &[words, &["-o", "json"]].concat()).json();
@@ -83,11 +85,46 @@ fn check_shared_network(agents: &Agents, calico: &CalicoNode<'_>, bgp_sessions: 
         status["state"] != "healthy" && status["conditions"].to_string().contains("n2")
     });
 
-    let host =
-        calico_kinds::object("HostEndpoint", "n2", &serde_json::json!({"node": "n2", "interfaceName": "*"}));
+    let host = calico_kinds::object("HostEndpoint", "n2", &json!({"node": "n2", "interfaceName": "*"}));
     agents.write(&[host]).unwrap();
     wait_until("a node whose host policy drops probes is not blamed", SYNC_TIMEOUT, || {
         let status = ask(&["status"]);
         status["state"] == "healthy" && status["warnings"].to_string().contains("not probed")
     });
+}
+
+/// Damages the mirror of a block in several ways, and waits for each repair.
+fn check_repairs(agents: &Agents, block: Cidr) {
+    let kubectl = |words: &[&str]| run(&mut agents.control().kubectl(words));
+    let mirror = format!("ipamblock/{}", IpamBlock::name(block));
+    let affinity = format!("blockaffinity/{}", IpamBlock::affinity_name("n1", block));
+    let patch = |spec: Value| {
+        kubectl(&["patch", &mirror, "--type=merge", "--patch", &json!({"spec": spec}).to_string()]).unwrap()
+    };
+    let is_intact = || {
+        let Ok(text) = kubectl(&["get", &mirror, "--output=json"]) else { return false };
+        let found: IpamBlock = serde_json::from_str(&text).unwrap();
+        found.is_full()
+            && found.is_mirror()
+            && found.node() == Some("n1")
+            && kubectl(&["get", &affinity]).is_ok()
+    };
+    assert!(is_intact());
+
+    // This is the effect of `calicoctl ipam release`.
+    patch(json!({"allocations": vec![(); 64], "unallocated": Vec::from_iter(0..64), "attributes": []}));
+    wait_until("the mirror is full again", SYNC_TIMEOUT, is_intact);
+
+    let lab = Lab::borrowed(&agents.name().to_string());
+    let is_lost = || {
+        lab.verb("n1", &["status", "-o", "json"]).json()["conditions"].to_string().contains("BlockTakenOver")
+    };
+    patch(json!({"affinity": "host:n2", "attributes": [{"handle_id": "pod"}]}));
+    wait_until("status reports that Calico has taken the block", SYNC_TIMEOUT, is_lost);
+
+    // The first round deletes Calico's block, and the second one the mirror.
+    for _ in 0..2 {
+        kubectl(&["delete", "--wait=false", &affinity, &mirror]).unwrap();
+        wait_until("the mirror exists again", SYNC_TIMEOUT, || is_intact() && !is_lost());
+    }
 }

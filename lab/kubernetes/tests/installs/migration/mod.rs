@@ -12,9 +12,9 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::json;
 use tartan_kubernetes::{Options, PLAIN};
-use tartan_scenarios::Probe;
+use tartan_scenarios::{Probe, wait_until};
 
-use crate::common::Shared;
+use crate::common::{Shared, WAIT_TIMEOUT};
 use stand_in::StandIn;
 use traffic::{NODES, answers, apply, server, targets, wait_until_all_answer, with_probes, with_webhook};
 
@@ -165,12 +165,26 @@ fn nodes_move_from_calico_and_back_without_losing_a_probe() {
     migrate(&cluster, "n1", FORWARD);
     assert!(create_block_as_agent(&cluster, "n2").unwrap_err().to_string().contains("only for its own node"));
     create_block_as_agent(&cluster, "n1").unwrap();
+    check_repair_of_mirror(&cluster);
     move_all(&cluster);
     assert!(create_block_as_agent(&cluster, "n1").unwrap_err().to_string().contains("cannot create"));
     assert_eq!(
         cluster.ok(&["get", "ipamblocks,blockaffinities,ippools", "--output=name"]).trim(),
         "ippool.crd.projectcalico.org/default-ipv4-ippool"
     );
+}
+
+/// Checks that the agent of `n1` has the permission to take back addresses that were released from its mirror.
+fn check_repair_of_mirror(cluster: &Shared) {
+    let blocks = cluster.json(&["get", "ipamblocks"]);
+    let mirror =
+        blocks["items"].as_array().unwrap().iter().find(|it| it["spec"]["affinity"] == "host:n1").unwrap();
+    let name = mirror["metadata"]["name"].as_str().unwrap();
+    let patch = json!([{"op": "replace", "path": "/spec/allocations/9", "value": null}]).to_string();
+    cluster.ok(&["patch", "ipamblock", name, "--type=json", "--patch", &patch]);
+    wait_until("the mirror is full again", WAIT_TIMEOUT, || {
+        cluster.json(&["get", "ipamblock", name])["spec"]["allocations"][9].is_number()
+    });
 }
 
 /// Asks whether the agent of `n1` may create an IPAMBlock for a node.

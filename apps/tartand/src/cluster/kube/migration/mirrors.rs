@@ -13,10 +13,12 @@ use crate::cluster::kube::resources;
 #[derive(Default)]
 pub(crate) struct Mirrors {
     blocks: BTreeSet<Cidr>,
+    /// The blocks of this node that Calico took while their mirrors were missing. They belong to Calico's node until it releases them.
+    lost: BTreeSet<Cidr>,
 }
 
 impl Mirrors {
-    /// Creates the missing mirrors of a Node's blocks, and deletes its other mirrors.
+    /// Creates or repairs the mirrors of a Node's blocks, and deletes its other mirrors.
     pub(crate) fn sync(
         client: &KubeClient,
         node: &KubeMeta,
@@ -29,13 +31,21 @@ impl Mirrors {
             }
         }
         for block in own {
-            mirrors.create(client, node, *block)?;
+            refill(client, node, *block)?;
+            if !mirrors.create(client, node, *block)? {
+                mirrors.lost.insert(*block);
+            }
         }
         Ok(mirrors)
     }
 
     pub(crate) fn blocks(&self) -> &BTreeSet<Cidr> {
         &self.blocks
+    }
+
+    /// Returns true if the IPAMBlock of this name records one of this node's blocks.
+    pub(crate) fn needs(&self, name: &str) -> bool {
+        self.blocks.union(&self.lost).any(|block| IpamBlock::name(*block) == name)
     }
 
     /// Creates a block's mirror. Returns false if another node, or Calico itself, has the block.
@@ -73,8 +83,21 @@ impl Mirrors {
             client.delete(&resources::ipam_blocks(), &found.metadata.name, Some(&found.metadata.uid))?;
         }
         self.blocks.remove(&block);
+        self.lost.remove(&block);
         Ok(())
     }
+}
+
+/// Undoes `calicoctl ipam release`, which treats a mirror's unused addresses as leaked.
+fn refill(client: &KubeClient, node: &KubeMeta, block: Cidr) -> Result<(), KubeError> {
+    let name = IpamBlock::name(block);
+    while let Some(found) = client.get(&resources::ipam_blocks(), &name)? {
+        let Some(full) = IpamBlock::refilled(found, &node.name) else { break };
+        if client.replace(&resources::ipam_blocks(), &name, &full)? {
+            break;
+        }
+    }
+    Ok(())
 }
 
 fn find_own(client: &KubeClient, node: &KubeMeta, block: Cidr) -> Result<Option<IpamBlock>, KubeError> {

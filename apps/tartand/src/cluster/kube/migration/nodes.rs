@@ -92,7 +92,10 @@ impl UnmigratedNodes {
 
     /// Returns the network for which this agent must describe its node.
     pub(crate) fn sharing(&self) -> Option<Sharing> {
-        let network = self.network.as_ref().filter(|_| self.is_migrating())?;
+        if !self.is_migrating() {
+            return None;
+        }
+        let network = self.network.as_ref()?;
         if network.bgp.is_some() && network.ignore_pod_cidrs {
             return Some(Sharing::Calico { has_vxlan: network.paths.contains(&tartan_model::Path::Vxlan) });
         }

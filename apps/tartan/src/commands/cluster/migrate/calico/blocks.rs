@@ -21,7 +21,7 @@ pub(super) fn list(cluster: &Kubectl) -> Result<Vec<IpamBlock>> {
 pub(super) fn allow_mirrors(cluster: &Kubectl) -> Result<()> {
     let version = "rbac.authorization.k8s.io/v1";
     let metadata = json!({"name": MIGRATION_ROLE});
-    let rule = json!({"apiGroups": ["crd.projectcalico.org"], "resources": ["ipamblocks", "blockaffinities"], "verbs": ["create", "delete"]});
+    let rule = json!({"apiGroups": ["crd.projectcalico.org"], "resources": ["ipamblocks", "blockaffinities"], "verbs": ["create", "update", "delete"]});
     let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
         {"apiVersion": version, "kind": "ClusterRole", "metadata": metadata, "rules": [rule]},
         {
@@ -41,7 +41,10 @@ pub(super) fn check_mirrors(cluster: &Kubectl, ranges: &[Cidr]) -> Result<()> {
     for AddressBlock { spec, .. } in own {
         let is_shared = ranges.iter().any(|range| range.covers(&spec.cidr));
         let is_mirror = |it: &IpamBlock| {
-            it.is_mirror() && it.cidr() == spec.cidr && it.node() == Some(spec.node_name.as_str())
+            it.is_mirror()
+                && it.is_full()
+                && it.cidr() == spec.cidr
+                && it.node() == Some(spec.node_name.as_str())
         };
         ensure!(
             !is_shared || records.iter().any(is_mirror),

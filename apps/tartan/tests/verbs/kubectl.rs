@@ -48,6 +48,7 @@ case "$*" in
 "get --output=json configmap "*) cat "$here/configmap-$4.json" ;;
 "get --output=json configmaps "*) cat "$here/configmaps.json" ;;
 "get --output=json servicecidrs "*) cat "$here/servicecidrs.json" 2>/dev/null || { cat "$here/error" >&2; exit 1; } ;;
+"get --output=json nodestates "*) cat "$here/nodestates.json" 2>/dev/null || echo '{"items": []}' ;;
 *"get --output=json "*) echo '{"items": []}' ;;
 "create "*) cat >>"$here/created" ;;
 "logs "*) printf 'This will be done:\n{\n"removed": ["a"], "blocks": [], "restored": [], "kept": [], "failed": []\n}\n' ;;
@@ -366,4 +367,21 @@ fn migrate_changes_nothing_if_a_node_is_not_prepared() {
         "{}",
         ran.stderr
     );
+}
+
+/// The condition `Ready` names only the first problem, which can hide that pods still use the previous plugin.
+#[test]
+fn a_node_with_an_unhealthy_agent_does_not_count_as_moved() {
+    let cluster = running_flannel();
+    set_node(&cluster, |node| {
+        node["metadata"]["labels"] = json!({});
+        node["status"]["conditions"][0]["status"] = "Unknown".into();
+    });
+    assert_migration_is_refused(&cluster, "node n1: it is not ready");
+    let ready = json!({"type": "Ready", "status": "False", "reason": "NoUplink"});
+    let state = json!({"metadata": {"name": "n1"}, "status": {"conditions": [ready]}});
+    cluster.write("nodestates.json", &json!({"items": [state]}).to_string());
+    let ran = cluster.kubectl_tartan(&["migrate", "--finish", "--yes"]);
+    assert!(ran.code != 0 && ran.stderr.contains("node n1 is not healthy"), "{ran:?}");
+    assert!(!cluster.read("asked").contains("\ndelete "));
 }

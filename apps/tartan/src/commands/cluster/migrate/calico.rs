@@ -87,7 +87,10 @@ impl Calico {
 
     /// Returns the ranges of an IPPool that pods can have. A disabled pool may also cover the nodes, to exempt them from NAT.
     fn ranges_of(&self, pool: &IpPool) -> Vec<Cidr> {
-        let Some(range) = pool.spec.cidr.filter(|_| pool.spec.is_for_pods()) else { return Vec::new() };
+        if !pool.spec.is_for_pods() {
+            return Vec::new();
+        }
+        let Some(range) = pool.spec.cidr else { return Vec::new() };
         if !pool.spec.disabled {
             return vec![range];
         }
@@ -225,8 +228,11 @@ impl Previous for Calico {
     }
 
     fn bird_ranges(&self) -> Option<Vec<Cidr>> {
+        if self.backend() == "vxlan" {
+            return None;
+        }
         let routed = self.pools.iter().filter(|pool| !is_on(pool.spec.vxlan_mode));
-        (self.backend() != "vxlan").then(|| routed.flat_map(|pool| self.ranges_of(pool)).collect())
+        Some(routed.flat_map(|pool| self.ranges_of(pool)).collect())
     }
 
     fn tunnel_name(&self, family: Family) -> Option<String> {
@@ -374,10 +380,11 @@ impl Previous for Calico {
     }
 
     fn component_names(&self) -> Vec<&str> {
-        COMPONENTS
-            .into_iter()
-            .chain(OPERATOR_COMPONENTS.into_iter().filter(|_| self.has_operator()))
-            .collect()
+        let mut names = COMPONENTS.to_vec();
+        if self.has_operator() {
+            names.extend(OPERATOR_COMPONENTS);
+        }
+        names
     }
 }
 

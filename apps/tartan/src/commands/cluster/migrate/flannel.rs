@@ -79,8 +79,10 @@ impl Previous for Flannel {
 
     fn underlay_address(&self, node: &Value) -> Option<IpAddr> {
         let published = |key: &str| annotation(node, &format!("{FLANNEL_PREFIX}{key}"));
-        let address = ["public-ip", "public-ipv6"].into_iter().find_map(|key| published(key)?.parse().ok());
-        address.filter(|_| published("backend-type") == Some("vxlan"))
+        if published("backend-type") != Some("vxlan") {
+            return None;
+        }
+        ["public-ip", "public-ipv6"].into_iter().find_map(|key| published(key)?.parse().ok())
     }
 
     /// With both networks, the first address of a node's range belongs to its tunnel device.

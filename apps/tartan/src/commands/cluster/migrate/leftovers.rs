@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
-use tartan_model::{Code, Family, Names};
+use tartan_model::{Family, Names};
 use tartan_objects::apiserver::migration::{CALICO_SPEAKS_BGP, CalicoAnnotations, FLANNEL_PREFIX, Phase};
 
 use super::calico::{OPERATOR, stored};
-use super::node::MARKER;
+use super::installation::Installation;
+use super::node::{MARKER, Node};
 use super::objects::{annotation, full_name, is_linux, label, name, namespace, phase};
 use super::previous::Previous;
 use crate::client::kubectl::{Kubectl, items, ready_condition, text};
@@ -41,7 +42,9 @@ impl Leftovers {
     /// Fails if a node still needs the previous network.
     pub(super) fn find(cluster: &Kubectl, previous: Option<&dyn Previous>) -> Result<Leftovers> {
         let nodes = cluster.list(&["nodes"])?;
-        check_moved(&nodes, &cluster.list_all("nodestates")?)?;
+        let states = cluster.list_all("nodestates")?;
+        check_moved(&nodes, &states)?;
+        check_healthy(cluster, &states)?;
         if let Some(problem) = previous.and_then(|previous| previous.daemon_set().runs_beside_agents(&nodes))
         {
             bail!("nothing was changed, because {problem}");
@@ -129,10 +132,7 @@ fn batch(object: &Value) -> &str {
 }
 
 fn check_moved(nodes: &[Value], states: &[Value]) -> Result<()> {
-    let is_bypassed = |state: &Value| {
-        ready_condition(state).and_then(|it| text(it, "/reason")) == Some(Code::ForeignCniConfig.as_str())
-    };
-    let registered: BTreeSet<&str> = states.iter().filter(|state| !is_bypassed(state)).map(name).collect();
+    let registered: BTreeSet<&str> = states.iter().map(name).collect();
     let has_moved = |node: &Value| {
         phase(node) == Phase::Done && annotation(node, MARKER).is_none() && registered.contains(name(node))
     };
@@ -141,6 +141,20 @@ fn check_moved(nodes: &[Value], states: &[Value]) -> Result<()> {
         .filter(|node| !has_moved(node) && (is_linux(node) || leftover_annotations(node).next().is_some()));
     let left = Names::of(left.map(name));
     ensure!(left.count() == 0, "nothing was changed, because these nodes have not moved to Tartan: {left}");
+    Ok(())
+}
+
+/// Fails if an agent reports a problem, such as pods that still use the previous plugin.
+fn check_healthy(cluster: &Kubectl, states: &[Value]) -> Result<()> {
+    let tartan = Installation::find(cluster)?.context("Tartan is not installed")?;
+    for state in states {
+        // The condition also covers problems that the previous network had, so only the agent has the answer.
+        if ready_condition(state).and_then(|condition| text(condition, "/status")) != Some("True") {
+            let node = Node { cluster, name: name(state) };
+            node.check_health(&tartan.agents)
+                .with_context(|| format!("nothing was changed, because node {} is not healthy", node.name))?;
+        }
+    }
     Ok(())
 }
 

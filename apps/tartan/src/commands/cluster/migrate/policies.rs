@@ -66,8 +66,8 @@ pub(super) fn check<'a>(
             findings.warnings.push(format!("{label} has no interfaceName; its node's move stops unless an interface has one of its expectedIPs"));
         }
         for (key, value) in object.get("spec").and_then(Value::as_object).into_iter().flatten() {
-            if let Some((_, advice)) =
-                difference(kind, key, value).filter(|_| !HANDLED.contains(&key.as_str()))
+            if !HANDLED.contains(&key.as_str())
+                && let Some((_, advice)) = difference(kind, key, value)
             {
                 findings
                     .warnings
@@ -87,8 +87,8 @@ pub(super) fn check<'a>(
         PolicyObjectKind::CalicoNetworkPolicy.into(),
         PolicyObjectKind::GlobalNetworkPolicy.into(),
     ];
-    if let Some(tartan) =
-        tartan.filter(|_| objects.iter().any(|object: &Object| kinds.contains(&object.kind())))
+    if let Some(tartan) = tartan
+        && objects.iter().any(|object: &Object| kinds.contains(&object.kind()))
     {
         findings.warnings.extend(lenient_settings(tartan).into_iter().map(String::from));
     }

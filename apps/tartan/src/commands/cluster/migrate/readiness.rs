@@ -1,6 +1,8 @@
 //! The checks before a move. They use only the Kubernetes API, and change nothing.
 
 use anyhow::Result;
+use serde_json::Value;
+use tartan_objects::apiserver::migration::Phase;
 
 use super::installation::Installation;
 use super::node::{MARKER, Node};
@@ -11,7 +13,6 @@ use super::workloads::Workloads;
 use crate::client::kubectl::Kubectl;
 use crate::commands::cluster::helper_pod::{Access, HelperPod};
 use crate::input::usage::Usage;
-use tartan_objects::apiserver::migration::Phase;
 
 /// The cluster whose nodes are about to move.
 pub(super) struct Readiness<'a> {
@@ -27,7 +28,9 @@ impl Readiness<'_> {
         let mut findings = Findings::default();
         let workloads = Workloads::read(self.cluster)?;
         self.previous.check(self.cluster, &mut findings)?;
-        if let Some(tartan) = self.tartan.filter(|_| findings.problems.is_empty()) {
+        if findings.problems.is_empty()
+            && let Some(tartan) = self.tartan
+        {
             tartan.check(self.cluster, self.previous, self.is_undo, &mut findings)?;
         }
         if !self.is_undo {
@@ -50,17 +53,18 @@ impl Readiness<'_> {
         if !is_linux(object) {
             findings.problems.push("Tartan runs only on Linux".into());
         }
-        let goal = if self.is_undo { Phase::Previous } else { Phase::Done };
-        let has_arrived = self.tartan.is_some() && phase(object) == goal;
         // Nothing may keep an interrupted move from continuing.
-        if has_arrived || annotation(object, MARKER).is_some() {
+        if annotation(object, MARKER).is_some() || self.has_arrived(object) {
             return Ok(findings);
         }
         if !is_ready(object) {
             findings.problems.push("it is not ready".into());
         }
         workloads.check(node, &mut findings);
-        if let Err(failure) = (Node { cluster: self.cluster, name: node }).run_drain("--dry-run=client") {
+        // The drain would repeat some of those problems, with advice about its own flags.
+        if findings.problems.is_empty()
+            && let Err(failure) = (Node { cluster: self.cluster, name: node }).run_drain("--dry-run=client")
+        {
             findings.problems.push(failure.message);
         }
         if let Err(error) = self.previous.check_room(self.cluster, object) {
@@ -75,5 +79,15 @@ impl Readiness<'_> {
                 .push(format!("the API server refuses the pods that move the node: {}", failure.message));
         }
         Ok(findings)
+    }
+
+    /// Returns true if the node needs no drain. A node with an agent needs one if its pods still use the previous plugin.
+    fn has_arrived(&self, object: &Value) -> bool {
+        let Some(tartan) = self.tartan else { return false };
+        if self.is_undo {
+            return phase(object) == Phase::Previous;
+        }
+        let node = Node { cluster: self.cluster, name: name(object) };
+        phase(object) == Phase::Done && node.check_health(&tartan.agents).is_ok()
     }
 }

@@ -66,7 +66,9 @@ impl NodeMove<'_> {
         };
         let mut words = self.with_ranges("inspect");
         words.push(format!("--preset={preset}"));
-        words.extend(self.previous.bird_ranges().map(|_| "--bird".into()));
+        if self.previous.bird_ranges().is_some() {
+            words.push("--bird".into());
+        }
         let found = self.step(&words)?;
         if found.has_legacy_rules {
             self.node.report("warning: rules in iptables-legacy are neither checked nor removed; reboot this node after its move, and check its pods");

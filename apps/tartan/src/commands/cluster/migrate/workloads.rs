@@ -5,10 +5,11 @@ use serde_json::Value;
 use tartan_model::Names;
 
 use super::objects::{
-    annotation, full_name, is_attached, is_on, is_ready, is_true, label, name, namespace, selects,
+    annotation, full_name, is_attached, is_on, is_ready, is_true, label, name, namespace, owner, selects,
 };
 use super::previous::Findings;
 use crate::client::kubectl::{Kubectl, items, text};
+use crate::commands::cluster::helper_pod::NAME_LABEL;
 
 const KINDS: &str = "nodes,namespaces,pods,services,poddisruptionbudgets,validatingwebhookconfigurations,mutatingwebhookconfigurations";
 /// The annotations by which pods get particular addresses from Calico.
@@ -34,6 +35,10 @@ impl Workloads {
                 findings.problems.push(format!(
                     "the static pod {name} uses the pod network; remove its manifest for the migration"
                 ));
+            } else if owner(pod).is_none() && label(pod, "app.kubernetes.io/name") != Some(NAME_LABEL) {
+                findings
+                    .problems
+                    .push(format!("no controller would replace the pod {name}; delete it first"));
             }
             if ADDRESS_REQUESTS
                 .iter()
@@ -158,7 +163,7 @@ mod tests {
     /// Checks the node `n1` in a cluster with a webhook that has a pod on each of `replicas`.
     fn check(nodes: &[&str], replicas: &[&str], exempts_itself: bool) -> Findings {
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
-        let metadata = json!({"name": "hook", "namespace": "hook", "labels": {"app": "hook"}});
+        let metadata = json!({"name": "hook", "namespace": "hook", "labels": {"app": "hook"}, "ownerReferences": [{"uid": "1"}]});
         let exempt = if exempts_itself { "hook" } else { "other" };
         let webhook = json!({
             "name": "w", "clientConfig": {"service": metadata},

@@ -97,6 +97,9 @@ pub(crate) struct StepReport {
     pub(crate) problems: Vec<String>,
     /// True if the node has tables of `iptables-legacy`, whose rules Tartan can neither check nor remove.
     pub(crate) has_legacy_rules: bool,
+    /// The chained CNI plugins that Tartan's configuration does not take over.
+    #[serde(default)]
+    pub(crate) chained_plugins: BTreeSet<String>,
     /// The addresses that have not answered a ping.
     pub(crate) silent: BTreeSet<IpAddr>,
 }
@@ -192,6 +195,7 @@ fn inspect(files: &Files, ranges: &[Cidr]) -> Result<(StepReport, PreviousNetwor
         }),
         is_in_use: network.pods > 0 || files.has_config(),
         problems: network.passes.iter().map(ToString::to_string).chain(files.problems.clone()).collect(),
+        chained_plugins: files.chained_plugins(),
         silent: BTreeSet::new(),
     };
     Ok((report, network))

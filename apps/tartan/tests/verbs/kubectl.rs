@@ -302,8 +302,7 @@ fn running_flannel() -> Cluster {
         "containers": [{"name": "kube-flannel", "args": ["--ip-masq"]}],
         "volumes": [{"configMap": {"name": "flannel"}}],
     });
-    let flannel =
-        json!({"metadata": {"name": "flannel", "namespace": "flannel"}, "spec": {"template": {"spec": pod}}});
+    let flannel = json!({"metadata": {"name": "flannel", "namespace": "flannel", "uid": "1"}, "spec": {"template": {"spec": pod}}});
     cluster.write("daemonsets.json", &json!({"items": [flannel, agents]}).to_string());
     let config = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
     let config = json!({"metadata": {"name": "flannel"}, "data": {"net-conf.json": config}});
@@ -384,4 +383,24 @@ fn a_node_with_an_unhealthy_agent_does_not_count_as_moved() {
     let ran = cluster.kubectl_tartan(&["migrate", "--finish", "--yes"]);
     assert!(ran.code != 0 && ran.stderr.contains("node n1 is not healthy"), "{ran:?}");
     assert!(!cluster.read("asked").contains("\ndelete "));
+}
+
+#[test]
+fn migrate_changes_nothing_if_the_previous_daemon_is_not_prepared() {
+    let cluster = running_flannel();
+    let edit = |file: &str, change: &dyn Fn(&mut Vec<Value>)| {
+        let mut list: Value = serde_json::from_str(&cluster.read(file)).unwrap();
+        change(list["items"].as_array_mut().unwrap());
+        cluster.write(file, &list.to_string());
+    };
+    let variables = json!([{"name": "FELIX_FailsafeInboundHostPorts", "value": "tcp:10250"}]);
+    edit("daemonsets.json", &|sets| {
+        sets[0]["spec"]["template"]["spec"]["containers"][0]["env"] = variables.clone()
+    });
+    assert_migration_is_refused(&cluster, "failsafe ports");
+    let metadata = json!({"name": "stuck", "ownerReferences": [{"uid": "1"}]});
+    edit("nodes.json", &|all| {
+        all.push(json!({"kind": "Pod", "metadata": metadata, "spec": {"nodeName": "n1"}}))
+    });
+    assert_migration_is_refused(&cluster, "some are not ready: stuck");
 }

@@ -1,6 +1,6 @@
 //! A pod that runs one `tartan` command on a node, so that users need no login there.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tartan_api::rpc::Failure;
@@ -41,6 +41,18 @@ impl HelperPod<'_> {
         self.finish(cluster)
     }
 
+    /// Runs `tartan` for its effect. Unless that fails, the log is not read, because a host policy may block the kubelet's port.
+    pub(super) fn run_without_output(&self, cluster: &Kubectl, arguments: &[&str]) -> Result<()> {
+        self.create(cluster, arguments)?;
+        wait_for(self.node, "a helper pod to finish", || {
+            self.expect_phase(cluster, &["Succeeded", "Failed"])
+        })?;
+        if self.expect_phase(cluster, &["Succeeded"]).is_err() {
+            bail!("pod {} reported: {}", self.name(), self.read_log(cluster)?.trim());
+        }
+        Ok(self.delete(cluster)?)
+    }
+
     /// Creates the pod, in place of an earlier one.
     pub(super) fn create(&self, cluster: &Kubectl, arguments: &[&str]) -> Result<()> {
         let object = self.object(&self.name(), arguments).to_string();
@@ -72,15 +84,19 @@ impl HelperPod<'_> {
 
     /// Waits until the command has ended, and returns the JSON that it has printed.
     pub(super) fn finish<T: DeserializeOwned>(&self, cluster: &Kubectl) -> Result<T> {
-        let name = self.name();
-        let log = wait_for(self.node, "a helper pod to finish", || {
-            self.expect_phase(cluster, &["Succeeded", "Failed"])?;
-            Ok(cluster.run(&["logs", &name, "--namespace", NAMESPACE], &[])?)
-        })?;
-        let log = String::from_utf8_lossy(&log);
-        let outcome = answer(&log).with_context(|| format!("pod {name} reported: {}", log.trim()))?;
+        let log = self.read_log(cluster)?;
+        let outcome =
+            answer(&log).with_context(|| format!("pod {} reported: {}", self.name(), log.trim()))?;
         self.delete(cluster)?;
         Ok(outcome)
+    }
+
+    fn read_log(&self, cluster: &Kubectl) -> Result<String> {
+        let log = wait_for(self.node, "a helper pod to finish", || {
+            self.expect_phase(cluster, &["Succeeded", "Failed"])?;
+            Ok(cluster.run(&["logs", &self.name(), "--namespace", NAMESPACE], &[])?)
+        })?;
+        Ok(String::from_utf8_lossy(&log).into())
     }
 
     pub(super) fn delete(&self, cluster: &Kubectl) -> Result<(), Failure> {

@@ -1,11 +1,12 @@
 //! The files that flannel, Canal, Calico and their CNI plugins keep on a node.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use tartan_api::conflist::{PLUGIN, is_config};
+use tartan_api::conflist::{FILE, PLUGIN, is_config};
 
 use crate::client::kubectl::{items, text};
 
@@ -13,6 +14,8 @@ use crate::client::kubectl::{items, text};
 /// configuration files are gone.
 const NETWORK_NAMES: [&str; 2] = ["cbr0", "k8s-pod-network"];
 const PLUGINS: [&str; 3] = ["flannel", "calico", "calico-ipam"];
+/// The chained plugins whose work Tartan's plugin does.
+const REPLACED_PLUGINS: [&str; 2] = ["portmap", "bandwidth"];
 /// State directories, relative to the node's root.
 const STATE: [&str; 4] = ["run/flannel", "var/lib/cni/flannel", "var/lib/calico", "var/log/calico"];
 /// The directory of Calico's sockets and locks. Calico may have mounted the cgroup file system at `cgroup` in it, which must stay.
@@ -75,6 +78,8 @@ impl Files {
                     .push(format!("{name} is not a list of plugins; upgrade flannel's manifest first"));
             } else if types.iter().any(|name| PLUGINS.contains(name)) {
                 files.configs.push((path, config));
+            } else if path < configs.join(FILE) && !types.contains(&PLUGIN) {
+                files.problems.push(format!("{name} sorts before {FILE}, so new pods would get another network; remove it from the node"));
             }
         }
         let leases =
@@ -92,6 +97,14 @@ impl Files {
 
     pub(super) fn has_config(&self) -> bool {
         !self.configs.is_empty()
+    }
+
+    /// Returns the chained plugins that new pods lose with the previous network's configuration.
+    pub(super) fn chained_plugins(&self) -> BTreeSet<String> {
+        let entries = self.configs.iter().flat_map(|(_, config)| items(config, "/plugins"));
+        let is_lost =
+            |name: &&str| *name != PLUGIN && !PLUGINS.contains(name) && !REPLACED_PLUGINS.contains(name);
+        entries.filter_map(|entry| text(entry, "/type")).filter(is_lost).map(String::from).collect()
     }
 
     /// Returns the CNI network names under which the previous network's plugins store their rules and address leases.
@@ -196,5 +209,22 @@ mod tests {
         assert_eq!((find().objects().count(), find().problems.len()), (0, 0));
         write("net.d/00-multus.conf", r#"{"type": "multus-shim"}"#);
         assert_eq!(find().problems.len(), 1);
+    }
+
+    #[test]
+    fn dormant_configurations_and_chained_plugins_are_reported() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |name: &str, types: &[&str]| {
+            let plugins: Vec<Value> = types.iter().map(|name| json!({"type": name})).collect();
+            write_config(&root.path().join(name), &json!({"plugins": plugins})).unwrap();
+        };
+        let find = || Files::find(root.path(), root.path(), root.path()).unwrap();
+        write("10-calico.conflist", &[PLUGIN, "calico", "portmap", "istio-cni"]);
+        write("87-podman.conflist", &["bridge", "tuning"]);
+        hold_pods(root.path()).unwrap();
+        assert_eq!(find().problems, [""; 0]);
+        assert_eq!(Vec::from_iter(find().chained_plugins()), ["istio-cni"]);
+        write("10-containerd-net.conflist", &["bridge"]);
+        assert!(find().problems.concat().starts_with("10-containerd-net.conflist"));
     }
 }

@@ -31,6 +31,13 @@ fn start(previous: StandIn) -> Option<Shared> {
     apply(&cluster, &previous.manifest());
     apply(&cluster, &NODES.map(server).concat());
     wait_until_all_answer(&cluster);
+    cluster.ok(&[
+        "wait",
+        "pods",
+        "--namespace=kube-system",
+        "--selector=app=previous",
+        "--for=condition=Ready",
+    ]);
     let advice = refusal(&cluster, &["n1"]);
     cluster.ok(&["label", "nodes", "--all", "tartan.dev/agent=disabled"]);
     let manifest = cluster.manifest(&suggested_flags(&advice)).unwrap();
@@ -166,6 +173,7 @@ fn nodes_move_from_calico_and_back_without_losing_a_probe() {
     assert!(create_block_as_agent(&cluster, "n2").unwrap_err().to_string().contains("only for its own node"));
     create_block_as_agent(&cluster, "n1").unwrap();
     check_repair_of_mirror(&cluster);
+    undo_without_access_to_the_kubelet(&cluster);
     move_all(&cluster);
     assert!(create_block_as_agent(&cluster, "n1").unwrap_err().to_string().contains("cannot create"));
     assert_eq!(
@@ -185,6 +193,19 @@ fn check_repair_of_mirror(cluster: &Shared) {
     wait_until("the mirror is full again", WAIT_TIMEOUT, || {
         cluster.json(&["get", "ipamblock", name])["spec"]["allocations"][9].is_number()
     });
+}
+
+/// Moves `n1` back while Tartan enforces a host policy that blocks the kubelet's port, and then moves it forward again.
+fn undo_without_access_to_the_kubelet(cluster: &Shared) {
+    let host = json!({"node": "n1", "interfaceName": "eth0"});
+    apply(cluster, &[crate::common::calico_kinds::object("HostEndpoint", "n1", &host)]);
+    wait_until("the kubelet is unreachable", WAIT_TIMEOUT, || {
+        cluster.kubectl(&["get", "--raw=/api/v1/nodes/n1/proxy/healthz", "--request-timeout=2s"]).is_err()
+    });
+    complete(cluster, "n1", UNDO);
+    cluster.ok(&["delete", "hostendpoint", "n1"]);
+    wait_until_all_answer(cluster);
+    migrate(cluster, "n1", FORWARD);
 }
 
 /// Asks whether the agent of `n1` may create an IPAMBlock for a node.

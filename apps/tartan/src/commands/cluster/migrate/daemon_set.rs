@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 use tartan_model::Names;
 use tartan_objects::apiserver::migration::{PHASE_LABEL, Phase};
 
-use super::objects::{full_name, is_linux, is_ready, name, namespace, phase};
+use super::objects::{full_name, is_linux, is_on, is_ready, name, namespace, owner, phase};
+use super::previous::Findings;
+use super::workloads::Workloads;
 use crate::client::kubectl::{Kubectl, items, text};
 use crate::commands::cluster::uninstall::{DISABLED, runs_by_label};
 use crate::output::say;
@@ -72,6 +74,31 @@ impl DaemonSet {
         match variable.pointer("/valueFrom/configMapKeyRef") {
             Some(reference) => in_map(reference, text(reference, "/key")?),
             None => text(variable, "/value"),
+        }
+    }
+
+    /// Reports what would make a move fail after it has changed the cluster.
+    pub(super) fn check(&self, workloads: &Workloads, findings: &mut Findings) {
+        for key in ["FELIX_FAILSAFEINBOUNDHOSTPORTS", "FELIX_FAILSAFEOUTBOUNDHOSTPORTS"] {
+            if self.variable(key).is_some() {
+                findings.problems.push(format!(
+                    "{self} sets {key}, but Tartan reads failsafe ports only from FelixConfigurations; move the setting there"
+                ));
+            }
+        }
+        if self.is_restricted() {
+            return;
+        }
+        let is_stuck = |pod: &&Value| {
+            owner(pod) == text(&self.object, "/metadata/uid")
+                && !is_ready(pod)
+                && workloads.all("Node").any(|node| is_on(pod, name(node)) && is_ready(node))
+        };
+        let stuck = Names::of(workloads.all("Pod").filter(is_stuck).map(full_name));
+        if stuck.count() > 0 {
+            findings
+                .problems
+                .push(format!("the first move restarts the pods of {self}, but some are not ready: {stuck}"));
         }
     }
 

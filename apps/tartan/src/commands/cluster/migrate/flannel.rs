@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use tartan_model::{Cidr, Encryption, Family, Path};
+use tartan_model::{Cidr, Encryption, Family, Names, Path};
 use tartan_objects::apiserver::migration::FLANNEL_PREFIX;
 use tartan_objects::flannel;
 use tartan_objects::network::{ClusterNetwork, Fabric, MtuChoice, Network};
@@ -127,9 +127,19 @@ impl Previous for Flannel {
         ])
     }
 
-    fn check(&self, _: &Kubectl, findings: &mut Findings) -> Result<()> {
+    fn check(&self, cluster: &Kubectl, findings: &mut Findings) -> Result<()> {
         if self.network.paths != [Path::Vxlan] || self.network.encryption != Encryption::Off {
             findings.problems.push(format!("{self} must use the backend vxlan without DirectRouting; see docs/guides/moving-from-flannel.md"));
+        }
+        let is_overwritten = |node: &&Value| {
+            let keys = ["public-ip-overwrite", "public-ipv6-overwrite"];
+            keys.iter().any(|key| annotation(node, &format!("{FLANNEL_PREFIX}{key}")).is_some())
+        };
+        let overwritten = Names::of(cluster.list(&["nodes"])?.iter().filter(is_overwritten).map(name));
+        if overwritten.count() > 0 {
+            findings.warnings.push(format!(
+                "Tartan ignores flannel's public-ip-overwrite, so all nodes must reach these without NAT: {overwritten}"
+            ));
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use serde_json::Value;
-use tartan_model::{Cidr, Encryption, Names};
+use tartan_model::{Encryption, Names};
 use tartan_objects::apiserver::migration::Phase;
 use tartan_objects::network::Network;
 use tartan_objects::object::{self, Object, ObjectKind};
@@ -44,7 +44,7 @@ impl Installation {
         }
         if !is_undo {
             findings.problems.extend(self.node_problems(previous, &cluster.list(&["nodes"])?));
-            findings.problems.extend(refusals(cluster, &previous.ranges())?);
+            findings.problems.extend(refusals(cluster)?);
             return Ok(());
         }
         if self.network.encryption != Encryption::Off {
@@ -130,22 +130,12 @@ fn network(cluster: &Kubectl) -> Result<Network> {
 }
 
 /// Returns the reasons why agents would not serve the network. They would report that only after the drain.
-fn refusals(cluster: &Kubectl, ranges: &[Cidr]) -> Result<Vec<String>> {
-    // Servers before Kubernetes 1.33 lack the kind, and agents then do not check it either.
-    let services = cluster.list_all("servicecidrs")?;
-    let services = services
-        .iter()
-        .flat_map(|it| items(it, "/spec/cidrs"))
-        .filter_map(|it| it.as_str()?.parse::<Cidr>().ok());
-    let overlaps = services.filter(|services| ranges.iter().any(|pool| pool.overlaps(services)));
-    let overlaps = overlaps.map(|services| {
-        format!("the pods' range overlaps the Services' range {services}, which Tartan does not allow")
-    });
+fn refusals(cluster: &Kubectl) -> Result<Vec<String>> {
     let stored = cluster.list(&["clusternetworks"])?;
     let conditions = stored.iter().flat_map(|network| items(network, "/status/conditions"));
     let refused =
         conditions.filter(|it| text(it, "/type") == Some("Accepted") && text(it, "/status") == Some("False"));
     let refused = refused
         .map(|it| format!("a ClusterNetwork is not accepted: {}", text(it, "/message").unwrap_or_default()));
-    Ok(overlaps.chain(refused).collect())
+    Ok(refused.collect())
 }

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use serde_json::Value;
+use tartan_model::{Cidr, Names};
 use tartan_objects::apiserver::migration::Phase;
 
 use super::installation::Installation;
@@ -10,7 +11,7 @@ use super::objects::{annotation, is_linux, is_ready, name, phase};
 use super::policies;
 use super::previous::{Findings, Previous};
 use super::workloads::Workloads;
-use crate::client::kubectl::Kubectl;
+use crate::client::kubectl::{Kubectl, items};
 use crate::commands::cluster::helper_pod::{Access, HelperPod};
 use crate::input::usage::Usage;
 
@@ -28,12 +29,22 @@ impl Readiness<'_> {
         let mut findings = Findings::default();
         let workloads = Workloads::read(self.cluster)?;
         self.previous.check(self.cluster, &mut findings)?;
+        if !self.is_undo {
+            self.check_service_ranges(&mut findings)?;
+        }
         if findings.problems.is_empty()
             && let Some(tartan) = self.tartan
         {
             tartan.check(self.cluster, self.previous, self.is_undo, &mut findings)?;
         }
         if !self.is_undo {
+            self.previous.daemon_set().check(&workloads, &mut findings);
+            let others = Names::of(workloads.all("Node").filter(|node| !is_linux(node)).map(name));
+            if others.count() > 0 {
+                findings
+                    .warnings
+                    .push(format!("Tartan runs only on Linux, so these nodes cannot move: {others}"));
+            }
             let selected = ["Namespace", "Pod", "Service"].into_iter().flat_map(|kind| workloads.all(kind));
             policies::check(&policies::list(self.cluster)?, selected, self.tartan, &mut findings);
         }
@@ -43,6 +54,22 @@ impl Readiness<'_> {
             findings.warnings.extend(warnings.iter().map(|warning| format!("node {node}: {warning}")));
         }
         Ok(findings)
+    }
+
+    /// Reports an overlap of the pods' and the Services' ranges, which agents would refuse only after the drain.
+    fn check_service_ranges(&self, findings: &mut Findings) -> Result<()> {
+        let previous = self.previous;
+        // Servers before Kubernetes 1.33 lack the kind, and agents then do not check it either.
+        let objects = self.cluster.list_all("servicecidrs")?;
+        let ranges = objects.iter().flat_map(|object| items(object, "/spec/cidrs"));
+        for services in ranges.filter_map(|range| range.as_str()?.parse::<Cidr>().ok()) {
+            if previous.ranges().iter().any(|pool| pool.overlaps(&services)) {
+                findings.problems.push(format!(
+                    "the pods' range overlaps the Services' range {services}, which Tartan does not allow; first narrow the range of {previous}"
+                ));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn check_node(&self, node: &str, workloads: &Workloads) -> Result<Findings> {

@@ -4,6 +4,7 @@
 //! any two steps, the node has working routes to all pods: an API server on it may need them to admit the next step's pod.
 
 use anyhow::{Result, ensure};
+use tartan_api::conflist::FILE;
 use tartan_api::verb::Uninstalled;
 use tartan_model::{Attachment, Cidr, Family};
 use tartan_objects::apiserver::migration::Phase;
@@ -37,7 +38,7 @@ impl NodeMove<'_> {
         {
             node.drain(self.drain_timeout)?;
             node.report("refusing new pods, and deleting those that the drain has left");
-            self.step(&["pause".into()])?;
+            self.change(&["pause".into()])?;
             replaced = node.delete_attached_pods()?;
         }
         if reached == Phase::Previous {
@@ -72,6 +73,11 @@ impl NodeMove<'_> {
         let found = self.step(&words)?;
         if found.has_legacy_rules {
             self.node.report("warning: rules in iptables-legacy are neither checked nor removed; reboot this node after its move, and check its pods");
+        }
+        for plugin in &found.chained_plugins {
+            self.node.report(&format!(
+                "warning: new pods will start without the CNI plugin {plugin}, until it is added to {FILE}"
+            ));
         }
         let object = self.node.object()?;
         if phase(&object) == Phase::Previous && annotation(&object, MARKER).is_none() {
@@ -124,7 +130,7 @@ impl NodeMove<'_> {
         node.report(&format!("waiting for {previous}"));
         node.wait_until_ready(&previous.daemon_set().object)?;
         node.report("removing Tartan, and admitting pods again");
-        self.step(&["resume".into()])?;
+        self.change(&["resume".into()])?;
         let uninstall = ["uninstall", "--yes", "--keep-forwarding", "--output=json"];
         let outcome: Uninstalled = self.pod("migrate", Access::Agent).run(node.cluster, &uninstall)?;
         ensure!(
@@ -178,7 +184,7 @@ impl NodeMove<'_> {
         words.extend(
             previous.bird_ranges().into_iter().flatten().map(|range| format!("--bird-range={range}")),
         );
-        self.step(&words)?;
+        self.change(&words)?;
         node.report("deleting the pods that the drain has left");
         let replaced = node.delete_attached_pods()?;
         node.set_phase(Phase::Previous)?;
@@ -208,6 +214,11 @@ impl NodeMove<'_> {
         let report: StepReport = self.pod("migrate", Access::Host).run(self.node.cluster, &command(words))?;
         ensure!(report.problems.is_empty(), report.problems.join("; "));
         Ok(report)
+    }
+
+    /// Runs a step that has nothing to report.
+    fn change(&self, words: &[String]) -> Result<()> {
+        self.pod("migrate", Access::Host).run_without_output(self.node.cluster, &command(words))
     }
 
     fn reach(&self) -> Reach<'_> {

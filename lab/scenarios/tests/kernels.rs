@@ -23,18 +23,22 @@ use tartan_scenarios::{Lab, inside, programs, wait_until};
 use tartan_vm::{Release, test_on};
 
 /// Time limit for each virtual machine. The machines run in parallel.
-const VM_TIMEOUT: Duration = Duration::from_secs(420);
+const VM_TIMEOUT: Duration = Duration::from_secs(230);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
 fn a_lab_works_on_debians_kernels() {
-    let outcome = test_on(
-        Release::WITH_KERNEL,
-        "inside_a_virtual_machine",
-        &[programs()],
-        &["br_netfilter"],
-        VM_TIMEOUT,
-    );
+    assert_a_lab_works(Release::ALL);
+}
+
+/// This is a separate test, because three emulated machines at once exceed the time limit on two slow cores.
+#[test]
+fn a_lab_works_on_linux_5_10() {
+    assert_a_lab_works([Release::Bullseye]);
+}
+
+fn assert_a_lab_works<const N: usize>(releases: [Release; N]) {
+    let outcome = test_on(releases, "inside_a_virtual_machine", &[programs()], &["br_netfilter"], VM_TIMEOUT);
     outcome.unwrap_or_else(|error| panic!("{error:#}"));
 }
 
@@ -50,7 +54,7 @@ fn has_programs() -> bool {
 }
 
 #[test]
-#[ignore = "started in a virtual machine by the test above"]
+#[ignore = "started in a virtual machine by the tests above"]
 fn inside_a_virtual_machine() {
     let begin = Instant::now();
     // These times come from the guest's virtual clock, which runs slower than the host's while the guest is busy.

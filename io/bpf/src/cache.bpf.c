@@ -7,6 +7,7 @@
 // needs Linux 6.4.
 
 #include "learn.h"
+#include "peers.h"
 #ifdef WITH_GUARD
 #include "guard.h"
 #endif
@@ -19,6 +20,18 @@ always_inline int was_decrypted(struct __sk_buff *skb)
 {
 	return has_kernel_constant(enum skb_ext_id, SKB_EXT_SEC_PATH) &&
 	       kernel_field((const struct sk_buff *)skb, active_extensions) & 1 << kernel_constant(enum skb_ext_id, SKB_EXT_SEC_PATH);
+}
+
+// Marks a segment of a young connection, so that the following programs skip it. `arrival` is the `tc_index` that the uplink's
+// program gave the packet.
+always_inline void pass_young(struct __sk_buff *skb, const struct packet *packet, const enum link_kind kind, __u32 arrival)
+{
+	__u32 generation = current_generation();
+	if (kind == TUNNEL_LINK && arrival == plain_vxlan_mark(generation))
+		learn_incoming(skb, packet, generation);
+	if (kind == POD_LINK)
+		count_miss();
+	skb->tc_index = kind == POD_LINK ? YOUNG_FROM_POD : YOUNG;
 }
 
 // Forwards a frame if its flow is cached. Otherwise returns TC_ACT_UNSPEC, which leaves the frame to the kernel.
@@ -36,7 +49,9 @@ noinline int at_ingress(struct __sk_buff *skb, const enum link_kind kind)
 	}
 	if (find_action(skb, &packet, NULL, &action))
 		return action.delivery == ENCAPSULATED ? encapsulate(skb, &packet, &action) : deliver(skb, &packet, &action, 0);
-	if (kind != UPLINK || !was_decrypted(skb))
+	if (is_young(&packet, 1))
+		pass_young(skb, &packet, kind, arrival);
+	else if (kind != UPLINK || !was_decrypted(skb))
 		observe(skb, &packet, kind, arrival);
 	return TC_ACT_UNSPEC;
 }
@@ -58,10 +73,11 @@ noinline int to_kernel(struct __sk_buff *skb, const int has_ethernet)
 always_inline int forward(struct __sk_buff *skb, const enum link_kind kind)
 {
 	int verdict = at_ingress(skb, kind);
-	return verdict == TC_ACT_UNSPEC ? to_kernel(skb, 1) : verdict;
+	return verdict == TC_ACT_UNSPEC && !is_marked_young(skb->tc_index) ? to_kernel(skb, 1) : verdict;
 }
 
-// Delivers a VXLAN packet to its pod, if the kernel has already accepted a packet of that flow with the same outer headers.
+// Delivers a VXLAN packet to its pod, if the kernel has already accepted a packet of that flow with the same outer headers. Passes
+// the packets of young connections to the peer cache.
 noinline int from_vxlan(struct __sk_buff *skb)
 {
 	struct packet packet = {};
@@ -73,12 +89,14 @@ noinline int from_vxlan(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	__u8 ecn = outer->ip.tos & ECN;
 	read_sender(outer, &sender);
-	if (!parse(skb, VXLAN_OVERHEAD, &packet) || packet.control)
+	if (!parse(skb, VXLAN_OVERHEAD, &packet))
 		return TC_ACT_UNSPEC;
 	// The VXLAN device handles the unusual combinations of RFC 6040, section 4.2.
 	if (ecn == CE ? packet.ecn == NOT_ECT : ecn == ECT_1 && packet.ecn != ECT_1)
 		return TC_ACT_UNSPEC;
-	if (!find_action(skb, &packet, &sender, &action) || !decapsulate(skb, &packet.signature.tuple))
+	if (!find_action(skb, &packet, &sender, &action))
+		return ecn != CE && is_young(&packet, 0) ? from_peer(skb, &packet, &sender) : TC_ACT_UNSPEC;
+	if (!decapsulate(skb, &packet.signature.tuple))
 		return TC_ACT_UNSPEC;
 	return deliver(skb, &packet, &action, ecn == CE);
 }
@@ -91,7 +109,7 @@ SEC("tc") int tartan_pod(struct __sk_buff *skb)
 	int verdict = at_ingress(skb, POD_LINK);
 	if (verdict == TC_ACT_UNSPEC)
 		verdict = guard_pod(skb);
-	return verdict == TC_ACT_UNSPEC ? to_kernel(skb, 1) : verdict;
+	return verdict == TC_ACT_UNSPEC && !is_marked_young(skb->tc_index) ? to_kernel(skb, 1) : verdict;
 }
 #else
 SEC("tc") int tartan_from_pod(struct __sk_buff *skb)
@@ -129,13 +147,21 @@ SEC("tc") int tartan_to_pod(struct __sk_buff *skb)
 
 SEC("tc") int tartan_to_tun(struct __sk_buff *skb)
 {
+	if (is_marked_young(skb->tc_index))
+		return to_peer(skb);
 	at_egress(skb, TUNNEL_LINK);
 	return TC_ACT_UNSPEC;
 }
 
 SEC("tc") int tartan_to_up(struct __sk_buff *skb)
 {
-	at_egress(skb, UPLINK);
+	__u32 number = skb->tc_index;
+	if ((number & ~(TO_PEER - 1)) == TO_PEER) {
+		skb->tc_index = 0;
+		learn_outgoing(skb, number);
+	} else {
+		at_egress(skb, UPLINK);
+	}
 	return TC_ACT_UNSPEC;
 }
 

@@ -11,8 +11,8 @@ use nix::time::{ClockId, clock_gettime};
 use crate::connections::SEQUENCES;
 use crate::maps::handle_of;
 use crate::{
-    BpfError, CachedBytes, Classifier, FollowedConnections, Guards, Hook, RelaxRequests, Subject, log_libbpf,
-    pod_link, to,
+    AdoptedPorts, BpfError, CachedBytes, Classifier, FollowedConnections, Guards, Hook, RelaxRequests,
+    Subject, log_libbpf, pod_link, to,
 };
 
 static ALONE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/cache.bpf.o"));
@@ -67,6 +67,8 @@ pub struct CacheOptions {
     pub decapsulating_link: Option<u32>,
     /// Whether to count each connection's bytes in [`CachedBytes`].
     pub counts_bytes: bool,
+    /// The first and the last of the node's ephemeral ports, from which VXLAN devices take their source ports.
+    pub source_ports: (u16, u16),
 }
 
 /// The counters of a flow cache since it was loaded.
@@ -120,6 +122,8 @@ pub struct LoadedCache {
     pub cache: FlowCache,
     /// The cache's requests to relax conntrack entries. The caller must handle them, or no TCP connection is cached.
     pub requests: RelaxRequests,
+    /// The filter of followed connections. Short connections are slower until the caller has cleaned it up once.
+    pub adopted: AdoptedPorts,
     /// The reused maps, and new ones for those that were missing.
     pub shared: SharedMaps,
 }
@@ -178,7 +182,9 @@ impl CacheLoader {
             bytes: Some(CachedBytes(Arc::new(handle_of(&object, CONNECTION_BYTES)?))),
             followed: Some(FollowedConnections(Arc::new(handle_of(&object, SEQUENCES)?))),
         };
-        Ok(LoadedCache { cache, requests: RelaxRequests(handle_of(&object, "requests")?), shared })
+        let requests = RelaxRequests(handle_of(&object, "requests")?);
+        let adopted = AdoptedPorts::new(handle_of(&object, "adopted_ports")?);
+        Ok(LoadedCache { cache, requests, adopted, shared })
     }
 }
 
@@ -253,7 +259,7 @@ impl FlowCache {
     fn write_settings(&mut self, generation: u32) -> Result<(), BpfError> {
         self.generation = generation;
         let millis = |time: Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX).cast_unsigned();
-        let CacheOptions { encapsulates, decapsulating_link, counts_bytes, .. } = self.options;
+        let CacheOptions { encapsulates, decapsulating_link, counts_bytes, source_ports, .. } = self.options;
         let words = [
             generation,
             millis(self.options.established_timeout),
@@ -263,6 +269,8 @@ impl FlowCache {
             self.seed,
             counts_bytes.into(),
             self.last_change,
+            source_ports.0.into(),
+            source_ports.1.into(),
         ];
         let written =
             self.settings.update(&ONLY_KEY, words.map(u32::to_ne_bytes).as_flattened(), MapFlags::ANY);

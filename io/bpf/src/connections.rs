@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use libbpf_rs::{MapCore, MapHandle, Program, RingBuffer, RingBufferBuilder};
+use libbpf_rs::{MapCore, MapFlags, MapHandle, Program, RingBuffer, RingBufferBuilder};
 
 use crate::{BpfError, sys, to};
 
@@ -16,6 +16,8 @@ use crate::{BpfError, sys, to};
 pub(crate) const SEQUENCES: &str = "sequences_v1";
 /// The size of `struct tuple` in packet.h.
 const TUPLE_SIZE: usize = 40;
+/// The element of [`AdoptedPorts`] that holds the current round (`ROUND` in tcp.h).
+const ROUND_INDEX: u32 = 1 << 16;
 
 /// A TCP connection's client and server, before NAT.
 pub type Ends = [SocketAddr; 2];
@@ -33,14 +35,62 @@ impl FollowedConnections {
         maps.find(|map| map.name() == SEQUENCES).map(|map| FollowedConnections(Arc::new(map)))
     }
 
-    /// Removes the connections for which `is_tracked` returns false.
-    pub fn retain(&self, mut is_tracked: impl FnMut(Ends) -> bool) {
+    /// Removes the connections that have ended, and their ports from the filter. `reply_ports` returns the ports of a
+    /// connection's replies, or `None` if the connection has ended.
+    ///
+    /// # Errors
+    /// Fails if `reply_ports` fails, or if the filter cannot be written. The filter then keeps all ports.
+    pub fn clean_up<E: From<BpfError>>(
+        &self,
+        adopted: &mut AdoptedPorts,
+        mut reply_ports: impl FnMut(Ends) -> Result<Option<[u16; 2]>, E>,
+    ) -> Result<(), E> {
         // Limit the iteration, because it restarts if its current key is deleted.
-        let keys: Vec<Vec<u8>> = self.0.keys().take(self.0.max_entries() as usize).collect();
-        for key in keys.iter().filter(|key| !parse_ends(key).is_some_and(&mut is_tracked)) {
-            // The BPF programs may have deleted the key in the meantime.
-            self.0.delete(key).ok();
+        let limit = 2 * self.0.max_entries() as usize;
+        let keys: Vec<Vec<u8>> = self.0.keys().take(limit).collect();
+        for key in &keys {
+            let Some(ends) = parse_ends(key) else { continue };
+            if let Some(ports) = reply_ports(ends)? {
+                adopted.renew(ends.map(|end| end.port()))?;
+                adopted.renew(ports)?;
+            } else {
+                // The BPF programs may have deleted the key in the meantime.
+                self.0.delete(key).ok();
+            }
         }
+        if keys.len() < limit {
+            adopted.begin_round()?;
+        }
+        Ok(())
+    }
+}
+
+/// The filter by which the programs tell from a segment's ports that its connection is not followed (tcp.h).
+#[derive(Debug)]
+pub struct AdoptedPorts {
+    map: MapHandle,
+    round: u32,
+}
+
+impl AdoptedPorts {
+    pub(crate) fn new(map: MapHandle) -> AdoptedPorts {
+        AdoptedPorts { map, round: 0 }
+    }
+
+    /// Keeps a pair of ports in the filter during the next round.
+    fn renew(&self, [one, other]: [u16; 2]) -> Result<(), BpfError> {
+        self.write_next_round((one ^ other).into())
+    }
+
+    fn begin_round(&mut self) -> Result<(), BpfError> {
+        self.write_next_round(ROUND_INDEX)?;
+        self.round += 1;
+        Ok(())
+    }
+
+    fn write_next_round(&self, index: u32) -> Result<(), BpfError> {
+        let written = self.map.update(&index.to_ne_bytes(), &(self.round + 1).to_ne_bytes(), MapFlags::ANY);
+        to("write the flow cache's filter", written)
     }
 }
 

@@ -20,6 +20,7 @@ struct {
 	__u32 seed;
 	__u32 counts_bytes; // 1 while the flow log reads and frees `connection_bytes`
 	__u32 last_change; // the number of the latest change that invalidates only some flows (changes.h)
+	__u32 first_port, last_port; // ip_local_port_range, from which VXLAN devices take their source ports
 } volatile settings SEC(".data.settings") = { 0 };
 
 // The number of ICMP messages that may have lowered a route's MTU. The kernel does not notify the agent of such MTU changes.
@@ -37,6 +38,14 @@ enum { WAYS = 4, BUCKETS = 8192, ENTRIES = WAYS * BUCKETS, NO_SLOT = ENTRIES };
 // The lifetime (lease) of a cache entry. The index counts time in ticks of 2^20 ns.
 enum { LEASE_NS = 1000000000, TICK_SHIFT = 20, LEASE_TICKS = LEASE_NS >> TICK_SHIFT };
 
+always_inline __u32 now_in_ticks(void)
+{
+	return bpf_ktime_get_coarse_ns() >> TICK_SHIFT;
+}
+
+// Packets up to this size fit every path's MTU, even with VXLAN's headers (`min_pmtu` is 552).
+enum { MIN_MAX_SIZE = 500 };
+
 enum delivery {
 	INTO_POD, // directly into the pod's namespace
 	THROUGH_LINK, // through the link's qdisc and driver
@@ -48,6 +57,23 @@ struct sender {
 	__u32 source, destination, vni;
 	__u16 port, is_set;
 } __attribute__((aligned(8)));
+
+always_inline void read_sender(const struct vxlan_headers *outer, struct sender *sender)
+{
+	*sender = (struct sender){ outer->ip.saddr, outer->ip.daddr, outer->vni, outer->destination_port, 1 };
+}
+
+// Reads the sender of a frame that a VXLAN device has decapsulated. The device has only advanced the data pointer, so the outer
+// headers are still in front of the frame.
+always_inline int read_former_sender(struct __sk_buff *skb, struct sender *sender)
+{
+	struct vxlan_headers outer;
+	const unsigned char *frame = kernel_field((const struct sk_buff *)skb, data);
+	if (bpf_probe_read_kernel(&outer, sizeof(outer), frame - sizeof(outer)) || !is_vxlan(&outer))
+		return 0;
+	read_sender(&outer, sender);
+	return 1;
+}
 
 struct nf_conn;
 
@@ -102,7 +128,7 @@ struct {
 // An element of the cache's index. An expired hint only records that the flow has been seen, and another flow may take its slot.
 struct hint {
 	__u32 tag : 24;
-	__u32 packets : 8; // the number of packets that the kernel has forwarded, up to MIN_SEGMENTS
+	__u32 packets : 8; // the number of packets that took the kernel's path, up to MIN_SEGMENTS
 	__u32 expires; // in ticks
 };
 
@@ -231,6 +257,9 @@ always_inline void store(__u32 slot, const struct flow *flow)
 enum {
 	CACHED = 1, // the cache has forwarded the packet
 	CHANGED_RESET = 2, // the TCP reset was rewritten to have the sequence number that conntrack expects
+	YOUNG = 3, // the packet belongs to a young TCP connection (young.h)
+	YOUNG_FROM_POD = 4, // a young connection's packet that a pod on this node has sent
+	TO_PEER = 0x2000, // the peer cache learns from the packet; the lower bits are a counter and the entry's slot (peers.h)
 	OBSERVED = 0x4000, // the packet belongs to an `observation`; the lower bits are its number
 	PLAIN_VXLAN = 0x8000, // the packet arrived unencrypted on the uplink; the lower bits hold the cache's generation
 };
@@ -262,4 +291,12 @@ always_inline struct observation *this_processor(void)
 {
 	__u32 zero = 0;
 	return bpf_map_lookup_elem(&observations, &zero);
+}
+
+// Counts a pod's packet that takes the kernel's path.
+always_inline void count_miss(void)
+{
+	struct observation *counters = this_processor();
+	if (counters)
+		counters->misses++;
 }

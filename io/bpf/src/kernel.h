@@ -47,6 +47,7 @@ static long (*bpf_redirect)(__u32 link, __u64 flags) = (void *)23;
 static long (*bpf_skb_load_bytes)(const void *skb, __u32 at, void *to, __u32 size) = (void *)26;
 static long (*bpf_csum_diff)(const void *from, __u32 from_size, const void *to, __u32 to_size, __u32 seed) = (void *)28;
 static long (*bpf_skb_change_type)(void *skb, __u32 type) = (void *)32;
+static __u32 (*bpf_get_hash_recalc)(void *skb) = (void *)34;
 static long (*bpf_skb_pull_data)(void *skb, __u32 length) = (void *)39;
 static long (*bpf_csum_update)(void *skb, __u32 sum) = (void *)40;
 static long (*bpf_skb_adjust_room)(void *skb, int difference, __u32 mode, __u64 flags) = (void *)50;
@@ -96,8 +97,8 @@ struct __sk_buff {
 
 _Static_assert(offset(struct __sk_buff, gso_segs) == 164 && offset(struct __sk_buff, gso_size) == 176, "as in linux/bpf.h");
 
-// Flags of bpf_l4_csum_replace, bpf_csum_level and bpf_skb_adjust_room (linux/bpf.h).
-enum { BPF_F_PSEUDO_HDR = 1 << 4, BPF_F_MARK_MANGLED_0 = 1 << 5, BPF_CSUM_LEVEL_DEC = 2, BPF_ADJ_ROOM_MAC = 1 };
+// Flags of bpf_redirect, bpf_l4_csum_replace, bpf_csum_level and bpf_skb_adjust_room (linux/bpf.h).
+enum { BPF_F_INGRESS = 1, BPF_F_PSEUDO_HDR = 1 << 4, BPF_F_MARK_MANGLED_0 = 1 << 5, BPF_CSUM_LEVEL_DEC = 2, BPF_ADJ_ROOM_MAC = 1 };
 enum {
 	BPF_F_ADJ_ROOM_FIXED_GSO = 1 << 0,
 	BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 = 1 << 1,

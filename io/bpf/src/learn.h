@@ -7,26 +7,14 @@
 #pragma once
 
 #include "replay.h"
+#include "young.h"
 
 enum link_kind { POD_LINK, TUNNEL_LINK, UPLINK };
-
-// Packets up to this size fit every path's MTU, even with VXLAN's headers (`min_pmtu` is 552).
-enum { MIN_MAX_SIZE = 500 };
-// A TCP connection is cached once one end has sent this many segments. For shorter connections, caching would cost the agent more
-// than it saves.
-enum { MIN_SEGMENTS = 8 };
-// A TCP flow is cached only if the opposite direction has passed the cache within this time.
-enum { MAX_REVERSE_AGE = 3 * LEASE_TICKS };
 
 // Returns the value of `tc_index` for an unencrypted VXLAN packet that the node's input rules are about to evaluate.
 always_inline __u32 plain_vxlan_mark(__u32 generation)
 {
 	return PLAIN_VXLAN | (generation & (PLAIN_VXLAN - 1));
-}
-
-always_inline void read_sender(const struct vxlan_headers *outer, struct sender *sender)
-{
-	*sender = (struct sender){ outer->ip.saddr, outer->ip.daddr, outer->vni, outer->destination_port, 1 };
 }
 
 // Records the headers of a packet that missed the cache, before the kernel forwards it. `arrival` is the `tc_index` that the
@@ -48,26 +36,14 @@ noinline void observe(struct __sk_buff *skb, const struct packet *packet, enum l
 	flow->from = skb->ifindex;
 	flow->signature = packet->signature;
 	flow->sender = (struct sender){};
-	if (kind != TUNNEL_LINK || arrival != plain_vxlan_mark(flow->generation))
-		return;
-	// The VXLAN device has only advanced the data pointer, so the outer headers are still in front of the frame.
-	struct vxlan_headers outer;
-	const unsigned char *frame = kernel_field((const struct sk_buff *)skb, data);
-	if (!bpf_probe_read_kernel(&outer, sizeof(outer), frame - sizeof(outer)) && is_vxlan(&outer))
-		read_sender(&outer, &flow->sender);
+	if (kind == TUNNEL_LINK && arrival == plain_vxlan_mark(flow->generation))
+		read_former_sender(skb, &flow->sender);
 }
 
-// Returns true if a qdisc, such as a bandwidth limit, was configured on the packet's link. Default qdiscs have no handle.
-always_inline int has_qdisc(struct __sk_buff *skb)
+// Returns true if the frame is addressed to the pod behind its link. The link has the pod's MAC address with the last bit flipped.
+always_inline int is_for_pod(struct __sk_buff *skb, const struct packet *packet)
 {
 	const struct net_device *link = kernel_field((const struct sk_buff *)skb, dev);
-	const struct Qdisc *qdisc = kernel_field(link, qdisc);
-	return kernel_field(qdisc, handle) != 0;
-}
-
-// Returns true if the frame is addressed to the pod behind a link. The link has the pod's MAC address with the last bit flipped.
-always_inline int is_for_pod(const struct net_device *link, const struct packet *packet)
-{
 	__u8 mac[6] __attribute__((aligned(2)));
 	bpf_probe_read_kernel(mac, sizeof(mac), kernel_field(link, dev_addr));
 	mac[5] ^= 1;
@@ -94,11 +70,9 @@ always_inline int replies_on_link(struct __sk_buff *skb, const struct packet *pa
 // including ports without the cache's programs, such as the userspace tunnel's.
 noinline int leads_to_receiver(struct __sk_buff *skb, const struct packet *packet, enum link_kind kind)
 {
-	if (kind == UPLINK)
+	if (kind == UPLINK || !is_bridge_port(skb))
 		return 1;
-	const struct net_device *link = kernel_field((const struct sk_buff *)skb, dev);
-	int is_bridge_port = kernel_field(link, rx_handler) != NULL;
-	return !is_bridge_port || (kind == POD_LINK ? is_for_pod(link, packet) : replies_on_link(skb, packet));
+	return kind == POD_LINK ? is_for_pod(skb, packet) : replies_on_link(skb, packet);
 }
 
 // Records when the kernel delivered a UDP datagram to a pod. The cache waits for a pause before it takes over the flow (PAUSE_NS).
@@ -257,8 +231,10 @@ always_inline void at_egress(struct __sk_buff *skb, const enum link_kind kind)
 {
 	__u32 number = skb->tc_index;
 	skb->tc_index = 0;
-	// Skips packets that the cache has forwarded, and packets that the node itself sends.
-	if (number == CACHED || (!number && !skb->ingress_ifindex))
+	if (kind == POD_LINK && number == YOUNG)
+		count_miss();
+	// Skips packets that the cache has forwarded or only counts, and packets that the node itself sends.
+	if (number == CACHED || is_marked_young(number) || (!number && !skb->ingress_ifindex))
 		return;
 	struct observation *observation = this_processor();
 	if (!observation)

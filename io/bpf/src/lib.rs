@@ -29,7 +29,7 @@ use thiserror::Error;
 pub use crate::bytes::{CachedBytes, connection_id};
 pub use crate::cache::{CacheLoader, CacheOptions, CacheUsage, FlowCache, LinkRole, LoadedCache, SharedMaps};
 pub use crate::classifier::{Classifier, Hook, Slot};
-pub use crate::connections::{Ends, FollowedConnections, RelaxRequests, RequestReader};
+pub use crate::connections::{AdoptedPorts, Ends, FollowedConnections, RelaxRequests, RequestReader};
 pub use crate::maps::Denied;
 use crate::maps::{DENIED, Maps};
 pub use crate::pins::{FOLDER, Pins};

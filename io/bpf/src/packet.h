@@ -203,6 +203,20 @@ always_inline int parse(struct __sk_buff *skb, const __u32 at, struct packet *pa
 	return parse_ip(skb, at + ETH_SIZE, eth->h_proto, packet);
 }
 
+// Returns true if a qdisc, such as a bandwidth limit, was configured on the packet's link. Default qdiscs have no handle.
+always_inline int has_qdisc(struct __sk_buff *skb)
+{
+	const struct net_device *link = kernel_field((const struct sk_buff *)skb, dev);
+	const struct Qdisc *qdisc = kernel_field(link, qdisc);
+	return kernel_field(qdisc, handle) != 0;
+}
+
+always_inline int is_bridge_port(struct __sk_buff *skb)
+{
+	const struct net_device *link = kernel_field((const struct sk_buff *)skb, dev);
+	return kernel_field(link, rx_handler) != NULL;
+}
+
 // Returns true for ICMP's "fragmentation needed" and "packet too big", after which the kernel lowers a route's MTU.
 always_inline int reports_small_mtu(struct __sk_buff *skb)
 {

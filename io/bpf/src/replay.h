@@ -189,13 +189,30 @@ noinline int deliver(struct __sk_buff *skb, const struct packet *packet, const s
 	return bpf_redirect_peer(action->link, 0);
 }
 
-noinline int encapsulate(struct __sk_buff *skb, const struct packet *packet, const struct action *action)
+// Inserts room for VXLAN's headers after the Ethernet header. Returns false for a packet that the pod has already encapsulated, which
+// must go through the VXLAN device instead.
+always_inline int make_room_for_vxlan(struct __sk_buff *skb)
 {
 	const __u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 |
 			    BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_SIZE);
+	return !bpf_skb_adjust_room(skb, VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags);
+}
+
+// Fills in the outer fields that differ between packets. `size` is that of the outer IP packet, and `ecn` is the inner packet's.
+always_inline void complete_vxlan(struct vxlan_headers *outer, __u32 size, __u8 ecn, __u16 id)
+{
+	// RFC 6040, section 4.1, as Linux implements it (include/net/inet_ecn.h, `INET_ECN_encapsulate`).
+	outer->ip.tos |= ecn == CE ? ECT_0 : ecn;
+	outer->ip.tot_len = be16(size);
+	outer->ip.id = be16(id);
+	outer->ip.check = ~sum_of_header(&outer->ip);
+	outer->length = be16(size - IPV4_SIZE);
+}
+
+noinline int encapsulate(struct __sk_buff *skb, const struct packet *packet, const struct action *action)
+{
 	__u32 inner_size = skb->len - ETH_SIZE, size = inner_size + VXLAN_OVERHEAD;
-	// `bpf_skb_adjust_room` refuses a packet that the pod has already encapsulated. Such a packet goes to the VXLAN device instead.
-	if (size > 0xffff || bpf_skb_adjust_room(skb, VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags))
+	if (size > 0xffff || !make_room_for_vxlan(skb))
 		return deliver(skb, packet, action, 0);
 	struct ethhdr *eth;
 	if (!rewrite(skb, VXLAN_OVERHEAD, packet, action, 0) || !(eth = linear(skb, VXLAN_OVERHEAD)))
@@ -203,12 +220,7 @@ noinline int encapsulate(struct __sk_buff *skb, const struct packet *packet, con
 	struct vxlan_headers *outer = (void *)(eth + 1);
 	*eth = action->outer_eth;
 	*outer = action->outer;
-	// RFC 6040, section 4.1, as Linux implements it (include/net/inet_ecn.h, `INET_ECN_encapsulate`).
-	outer->ip.tos |= packet->ecn == CE ? ECT_0 : packet->ecn;
-	outer->ip.tot_len = be16(size);
-	outer->ip.id = be16(action->next_id);
-	outer->ip.check = ~sum_of_header(&outer->ip);
-	outer->length = be16(size - IPV4_SIZE);
+	complete_vxlan(outer, size, packet->ecn, action->next_id);
 	count_hit(action, inner_size);
 	return send_through(skb, action, action->uplink);
 }

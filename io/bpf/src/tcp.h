@@ -54,6 +54,42 @@ struct {
 	__uint(max_entries, 1 << 16);
 } requests SEC(".maps");
 
+// A filter that spares most other connections the lookups in conntrack and in `sequences_v1`. Its index is the XOR of a tuple's ports.
+//
+// The element at ROUND counts the agent's cleanups of `sequences_v1` (`AdoptedPorts` in connections.rs). The other elements hold the
+// last round in which they are valid. In each cleanup, the agent renews the elements of the remaining connections, and then begins the
+// next round. No element is ever cleared, so the agent cannot undo a concurrent adoption. Until the first cleanup, all are valid.
+enum { ROUND = 1 << 16 };
+
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, ROUND + 1);
+	__type(key, __u32);
+	__type(value, __u32);
+} adopted_ports SEC(".maps");
+
+always_inline __u32 *adopted_at(__u32 index)
+{
+	return bpf_map_lookup_elem(&adopted_ports, &index);
+}
+
+// Returns false if the connection of a tuple, in either direction, is certainly not in `sequences_v1`.
+always_inline int may_be_adopted(const struct tuple *tuple)
+{
+	const __u32 *round = adopted_at(ROUND), *last_round = adopted_at(be16(tuple->source_port ^ tuple->destination_port));
+	return !round || !last_round || *last_round >= *round;
+}
+
+// Adds a connection's ports before and after NAT to the filter.
+noinline void mark_adopted(const struct nf_conn *connection)
+{
+	__u32 *original = adopted_at(be16(connection->tuplehash[0].tuple.src.u.all ^ connection->tuplehash[0].tuple.dst.u.all));
+	__u32 *reply = adopted_at(be16(connection->tuplehash[1].tuple.src.u.all ^ connection->tuplehash[1].tuple.dst.u.all));
+	const __u32 *round = adopted_at(ROUND);
+	if (original && reply && round)
+		*original = *reply = *round + 1;
+}
+
 always_inline int is_relaxed(const struct nf_conn *connection)
 {
 	return connection->proto.tcp.seen[0].flags & connection->proto.tcp.seen[1].flags & IP_CT_TCP_FLAG_BE_LIBERAL;
@@ -157,7 +193,7 @@ noinline int check_segment(struct __sk_buff *skb, const struct packet *packet)
 {
 	struct tuple key;
 	__u32 is_reply;
-	if (packet->control & SYN)
+	if (packet->control & SYN || !may_be_adopted(&packet->signature.tuple))
 		return 1;
 	struct nf_conn *connection = find_connection(skb, &packet->signature.tuple, &is_reply);
 	if (!connection)
@@ -189,9 +225,9 @@ noinline int finish_segment(struct __sk_buff *skb, const struct packet *packet, 
 {
 	struct tuple key;
 	__u32 is_reply;
-	if (packet->control && mark != CHANGED_RESET)
+	if (mark != CHANGED_RESET && (packet->control || !may_be_adopted(&packet->signature.tuple)))
 		return 0;
-	// Most segments belong to short, uncached connections, and need no conntrack lookup.
+	// Reading the attached entry is faster than a conntrack lookup.
 	const struct nf_conn *attached = (const void *)(kernel_field((const struct sk_buff *)skb, _nfct) & ~(unsigned long)NFCT_INFOMASK);
 	__u8 flags = attached ? kernel_field(attached, proto.tcp.seen[0].flags) | kernel_field(attached, proto.tcp.seen[1].flags) : 0;
 	if (mark != CHANGED_RESET && !(flags & IP_CT_TCP_FLAG_BE_LIBERAL))
@@ -219,8 +255,10 @@ noinline int adopt(const struct nf_conn *connection, __u32 is_reply, const struc
 	const struct ip_ct_tcp *tcp = &connection->proto.tcp;
 	struct tuple key;
 	struct sequences *known = sequences_of(connection, packet, &key);
-	__u32 now = bpf_ktime_get_coarse_ns() >> TICK_SHIFT;
+	__u32 now = now_in_ticks();
 	int relaxed = is_relaxed(connection);
+	if (known)
+		mark_adopted(connection);
 	if (known && relaxed)
 		known->awaits_relaxing = 0;
 	if (known && (relaxed || now - known->requested < LEASE_TICKS))
@@ -238,6 +276,7 @@ noinline int adopt(const struct nf_conn *connection, __u32 is_reply, const struc
 	};
 	if (bpf_map_update_elem(&sequences_v1, &key, &first, BPF_ANY))
 		return 0;
+	mark_adopted(connection);
 	if (!relaxed)
 		bpf_ringbuf_output(&requests, &key, sizeof(key), 0);
 	return relaxed;

@@ -304,12 +304,21 @@ impl Conntrack {
         self.get(CTA_TUPLE_REPLY, [server, client], source)
     }
 
-    /// Returns true if a TCP connection has an entry, and has not ended in both directions. The ends are those before NAT.
+    /// Returns the ports of a TCP connection's replies, or `None` if it has no entry or has ended in both directions. `client` and
+    /// `server` are its ends before NAT.
     ///
     /// # Errors
     /// Fails if the lookup fails.
-    pub(crate) fn is_open(&mut self, [client, server]: [SocketAddr; 2]) -> Result<bool, KernelError> {
-        Ok(self.get(CTA_TUPLE_ORIG, [&client, &server], in_use)?.is_some())
+    pub(crate) fn reply_ports(
+        &mut self,
+        [client, server]: [SocketAddr; 2],
+    ) -> Result<Option<[u16; 2]>, KernelError> {
+        let ports = |body: &[u8]| {
+            in_use(body)?;
+            let (source, _, destination) = parse_tuple(wire::find(body, CTA_TUPLE_REPLY)?)?;
+            Some([source.port(), destination.port()])
+        };
+        self.get(CTA_TUPLE_ORIG, [&client, &server], ports)
     }
 
     /// Looks up a TCP connection by one of its tuples, and parses its entry with `read`.

@@ -214,12 +214,12 @@ impl FastPath {
     fn finish_loading(&mut self, node: &mut Node<'_>) -> Result<FlowCache, FastPathError> {
         let loader = self.loader.take_if(|it| it.is_finished()).ok_or(FastPathError::Loading)?;
         let loaded = loader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        let LoadedCache { cache, requests, shared } =
+        let LoadedCache { cache, requests, adopted, shared } =
             loaded.map_err(|error| FastPathError::Unsupported(Some(error)))?;
         self.shared = shared;
         node.guards.iter_mut().for_each(|guards| guards.accept(&cache));
         let conntrack = Conntrack::open_in(node.netns).map_err(FastPathError::Conntrack)?;
-        let start = |followed| Relaxer::start(conntrack, requests, followed);
+        let start = |followed| Relaxer::start(conntrack, requests, followed, adopted);
         self.relaxer =
             self.shared.followed.clone().map(start).transpose().map_err(FastPathError::Conntrack)?;
         Ok(cache)
@@ -263,6 +263,8 @@ impl FastPath {
             encapsulates: setup.encapsulates,
             decapsulating_link,
             counts_bytes: setup.counts_bytes,
+            // With a wrong range, the peer cache learns nothing.
+            source_ports: node.settings.ephemeral_ports(node.netns).unwrap_or_default(),
         })?)
     }
 

@@ -70,6 +70,14 @@ impl Settings {
         Some(self.read(netns, std::slice::from_ref(key)).ok()?.pop()?.value)
     }
 
+    /// Reads the first and the last port that the kernel chooses for connections.
+    pub(crate) fn ephemeral_ports(&self, netns: Option<BorrowedFd<'_>>) -> Option<(u16, u16)> {
+        let read = || fs::read_to_string(self.folder.join("net/ipv4/ip_local_port_range"));
+        let text = in_namespace(netns, read).ok()?.ok()?;
+        let (first, last) = text.trim().split_once('\t')?;
+        Some((first.parse().ok()?, last.parse().ok()?))
+    }
+
     /// Sets the file in which each sysctl's original value is saved before it is first changed.
     pub(crate) fn save_in(&mut self, file: PathBuf) {
         self.file = Some(file);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tartan_bpf::{FollowedConnections, RelaxRequests};
+use tartan_bpf::{AdoptedPorts, FollowedConnections, RelaxRequests};
 
 use crate::KernelError;
 use crate::conntrack::Conntrack;
@@ -13,7 +13,7 @@ use crate::conntrack::Conntrack;
 const MAX_WAIT: Duration = Duration::from_secs(10);
 /// Requests are collected for this time after each batch, so that many connections cause few wakeups.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
-/// The records of ended connections are deleted at this interval, and after this many requests.
+/// The records of ended connections are deleted at the start, at this interval, and after this many requests.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(300);
 const CLEANUP_REQUESTS: usize = 16_384;
 
@@ -30,6 +30,7 @@ impl Relaxer {
         mut conntrack: Conntrack,
         requests: RelaxRequests,
         followed: FollowedConnections,
+        mut adopted: AdoptedPorts,
     ) -> Result<Relaxer, KernelError> {
         let running = Arc::new(());
         let owner = Arc::downgrade(&running);
@@ -38,8 +39,14 @@ impl Relaxer {
                 Ok(reader) => reader,
                 Err(error) => return tracing::error!("the fast path cannot cache TCP: {error}"),
             };
-            let (mut cleaned_at, mut count, mut has_failed) = (Instant::now(), 0, false);
+            let (mut next_cleanup, mut count, mut has_failed) = (Instant::now(), 0, false);
             while owner.strong_count() > 0 {
+                if count >= CLEANUP_REQUESTS || Instant::now() >= next_cleanup {
+                    if let Err(error) = followed.clean_up(&mut adopted, |ends| conntrack.reply_ports(ends)) {
+                        tracing::warn!("the fast path cannot forget ended connections: {error}");
+                    }
+                    (next_cleanup, count) = (Instant::now() + CLEANUP_INTERVAL, 0);
+                }
                 let batch = reader.wait(MAX_WAIT);
                 match conntrack.relax(&batch) {
                     Err(error) if !has_failed => {
@@ -49,10 +56,6 @@ impl Relaxer {
                     _ => {}
                 }
                 count += batch.len();
-                if count >= CLEANUP_REQUESTS || cleaned_at.elapsed() >= CLEANUP_INTERVAL {
-                    followed.retain(|ends| conntrack.is_open(ends).unwrap_or(true));
-                    (cleaned_at, count) = (Instant::now(), 0);
-                }
                 thread::sleep(BATCH_INTERVAL);
             }
         };

@@ -168,12 +168,18 @@ pub(crate) fn assert_resets_are_told_apart(bed: &Testbed) {
 #[test]
 fn resets_are_told_apart_without_an_agent_and_after_its_restart() {
     let bed = Testbed::new(CANAL);
+    // With a Service, the two directions of a connection have different ports.
+    bed.add_service();
+    let translated = Pair::through(&bed.a, service(Family::Ipv4), &bed.c, TARGET_PORT, Type::STREAM);
+    bed.assert_cached(&translated, &bed.nodes());
+    stream(&translated.server, &translated.client, 20);
     let [during, after] = Family::ALL.map(|family| cached_stream(&bed, family));
     bed.nodes().iter().for_each(|node| bed.lab.end_agent(&node.name, Signal::SIGKILL));
     assert_only_a_real_reset_closes(&bed, during);
     bed.nodes().iter().for_each(|node| bed.lab.start_healthy(&node.name));
     bed.wait_for_pod_links();
     assert_only_a_real_reset_closes(&bed, after);
+    assert_only_a_real_reset_closes(&bed, translated);
     // The node's own connections never have their window check relaxed.
     let own = Pair::open(&bed.n1, &bed.c, Family::Ipv4, Type::STREAM);
     own.warm_up();

@@ -10,7 +10,7 @@ use tartan_vm::test_on_each_release;
 
 use crate::pair::Pair;
 use crate::testbed::{CANAL, Testbed};
-use crate::{conntrack, operation, packets, reports, safety};
+use crate::{conntrack, operation, packets, reports, safety, short};
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
@@ -25,6 +25,7 @@ fn a_short_lab_passes() {
 fn inside() {
     let bed = Testbed::new(CANAL);
     bed.assert_carried_across(&bed.nodes());
+    short::assert_short_connections_work(&bed);
     packets::assert_segments_arrive(&bed);
     safety::assert_deny_cuts(&bed);
     conntrack::assert_resets_are_told_apart(&bed);

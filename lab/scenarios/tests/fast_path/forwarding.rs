@@ -9,7 +9,7 @@ use crate::host::Host;
 use crate::pair::Pair;
 use crate::testbed::{BRIDGED_CANAL, CALICO, CANAL, FLANNEL, NODE_PORT, TARGET_PORT, Testbed, service};
 
-const OPEN_WEAVE: &str = "--preset weave --set encryption=off";
+pub(crate) const OPEN_WEAVE: &str = "--preset weave --set encryption=off";
 
 /// Asserts that IPv4 and IPv6 flows are cached, both between nodes and within one node.
 pub(crate) fn assert_pods_are_cached(bed: &Testbed) {

@@ -96,6 +96,13 @@ impl Host {
         self.run(&format!("cat /proc/sys/net/{name}")).trim().into()
     }
 
+    /// Returns protocol counters by the names that `nstat` gives them.
+    pub(crate) fn counters<const N: usize>(&self, names: [&str; N]) -> [u64; N] {
+        let output = self.run(&format!("nstat -asz {}", names.join(" ")));
+        let words: Vec<&str> = output.split_whitespace().collect();
+        names.map(|name| words[words.iter().position(|word| *word == name).unwrap() + 1].parse().unwrap())
+    }
+
     pub(crate) fn conntrack_entries(&self) -> Vec<Entry> {
         let table = inside(&self.netns, || std::fs::read_to_string("/proc/thread-self/net/nf_conntrack"));
         table.unwrap().lines().filter_map(Entry::parse).collect()

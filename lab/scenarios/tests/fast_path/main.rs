@@ -18,5 +18,6 @@ mod packets;
 mod pair;
 mod reports;
 mod safety;
+mod short;
 mod testbed;
 mod virtio;

@@ -41,7 +41,7 @@ pub(super) struct Cluster {
     pub(super) backends: Vec<Pod>,
     pub(super) nodes: [Host; 2],
     pub(super) outside: Host,
-    wire: Host,
+    pub(super) wire: Host,
     pods_added: usize,
     has_own_service: bool,
     pub(super) lab: Lab,
@@ -139,7 +139,7 @@ impl Cluster {
     fn apply_service(&self, backend: usize) {
         let port = |(port, protocol): (u16, &str)| json!({"name": format!("{}{port}", protocol.to_lowercase()), "protocol": protocol, "port": port, "nodePort": port});
         let ports =
-            (FIRST_PORT..).take(SLOTS).flat_map(|number| [(number, "TCP"), (number, "UDP")]).map(port);
+            (FIRST_PORT..).take(SLOTS + 1).flat_map(|number| [(number, "TCP"), (number, "UDP")]).map(port);
         let spec = json!({
             "type": "NodePort", "clusterIPs": Family::ALL.map(|family| service(family).ip()),
             "selector": {"backend": backend.to_string()}, "ports": ports.collect::<Vec<_>>(),
@@ -229,6 +229,39 @@ impl Cluster {
             self.lab.status(&node.name);
         }
         self.wire.set_rules("bridge", if narrows { &limit } else { "" });
+    }
+
+    /// Makes the underlay mark all packets that support ECN as congested.
+    pub(super) fn congest(&self, congests: bool) {
+        let marks = "chain c { type filter hook forward priority 0; ip ecn ect0 ip ecn set ce; ip6 ecn ect0 ip6 ecn set ce; }";
+        self.wire.set_rules("bridge", if congests { marks } else { "" });
+    }
+
+    /// Drops a node's VXLAN packets with inner TCP in a hook, or no longer drops them. The agents' probes pass, so that the path
+    /// stays in use.
+    pub(super) fn block(&self, node: usize, hook: Option<&str>) {
+        let drops = "udp dport 8472 @th,224,16 0x0800 @th,312,8 6 drop; udp dport 8472 @th,224,16 0x86dd @th,288,8 6 drop";
+        let chain = hook.map(|hook| format!("chain c {{ type filter hook {hook} priority 5; {drops}; }}"));
+        self.nodes[node].set_rules("ip", &chain.unwrap_or_default());
+        self.lab.status(&self.nodes[node].name);
+    }
+
+    pub(super) fn encrypt(&self, encrypts: bool) {
+        let mut network = self.lab.ask("n1", &["get", "clusternetwork", "default"])[0].take();
+        network["spec"]["encryption"] = if encrypts { "required" } else { "off" }.into();
+        network["spec"]["authentication"] = "nodeKeys".into();
+        // Without ESP in the kernel, only the sleeve can encrypt.
+        network["spec"]["paths"] = json!(["vxlan", "sleeve"]);
+        apply(&self.lab, &network.to_string());
+        self.wait_until_reached(&self.backends[0]);
+    }
+
+    /// Removes the stopped node `n2` from the cluster. Its kernel keeps forwarding.
+    pub(super) fn remove_peer(&self) {
+        wait_until("n2 is removed", TIMEOUT, || {
+            self.lab.verb("n1", &["node", "leave", "n2", "--yes"]).code == 0
+        });
+        wait_until("n1 has forgotten n2", TIMEOUT, || self.lab.ask("n1", &["peers"]) == json!([]));
     }
 
     pub(super) fn set_offloads(&self, is_on: bool) {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use super::burst;
 use super::cluster::{CLOSE_WAIT_TIMEOUT, FIRST_PORT, UNACKNOWLEDGED_TIMEOUT};
 use super::player::Player;
 use super::script::{MTU, Step};
@@ -120,6 +121,34 @@ pub(super) fn conntrack(
                 (!is_same)
                     .then(|| format!("slot {slot} in n{}'s conntrack\n  off: {off}\n  on:  {on}", node + 1)),
             );
+        }
+    }
+    differences
+}
+
+/// Returns the differences in the outcome of a burst of short connections, and in their conntrack entries.
+pub(super) fn short_connections(players: &[Player; 2], step: Step) -> Vec<String> {
+    let Step::Burst(burst) = step else { return Vec::new() };
+    let mut differences = Vec::new();
+    let [off, on] = players.each_ref().map(|player| player.bursts.last().unwrap());
+    let is_expected = off.connections.iter().all(|connection| connection.is_none() == burst.is_cut);
+    if off != on || !is_expected || off.is_readable && players[0].is_encrypted {
+        differences.push(format!("short connections\n  off: {off:?}\n  on:  {on:?}"));
+    }
+    for node in 0..2 {
+        let [off, on] = players.each_ref().map(|player| {
+            let mut entries = player.cluster.nodes[node].conntrack_entries();
+            entries.retain(|entry| entry.ports[0] == burst::PORT);
+            let mut states: Vec<_> =
+                entries.into_iter().map(|entry| (entry.state, entry.is_assured)).collect();
+            states.sort();
+            states
+        });
+        if off != on {
+            differences.push(format!(
+                "short connections in n{}'s conntrack\n  off: {off:?}\n  on:  {on:?}",
+                node + 1
+            ));
         }
     }
     differences

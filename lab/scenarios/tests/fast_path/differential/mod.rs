@@ -1,6 +1,7 @@
 //! A differential test: runs the same traffic and changes on a lab with the fast path and on one without it. The lab without it
 //! is the reference.
 
+mod burst;
 mod cluster;
 mod compare;
 mod connection;
@@ -48,7 +49,12 @@ fn play(script: &Script) -> Result<[Player; 2], String> {
         let report = format!("{}\n{slots}{steps}{}", script.options, differences.join("\n"));
         if differences.is_empty() { Ok(()) } else { Err(report) }
     };
+    let removal = script.steps.iter().position(|step| *step == Step::Change(Change::StopPeer));
     for (number, step) in script.steps.iter().enumerate() {
+        // Reading the flow log needs both agents.
+        if removal == Some(number) {
+            check(&script.steps[..number], lasting(|| compare::flow_log(&players)))?;
+        }
         let start = Instant::now();
         thread::scope(|scope| players.iter_mut().for_each(|player| drop(scope.spawn(|| player.play(*step)))));
         // Accepted difference: the kernel drops segments outside the window of a closed connection's conntrack entry, but the
@@ -67,11 +73,14 @@ fn play(script: &Script) -> Result<[Player; 2], String> {
         let mut comparable = BTreeSet::new();
         let find = || {
             let received = compare::applications(&mut players);
-            [received, compare::conntrack(&players, *step, start, &mut comparable)].concat()
+            let tracked = compare::conntrack(&players, *step, start, &mut comparable);
+            [received, tracked, compare::short_connections(&players, *step)].concat()
         };
         check(&script.steps[..=number], lasting(find))?;
     }
-    check(&script.steps, lasting(|| compare::flow_log(&players)))?;
+    if removal.is_none() {
+        check(&script.steps, lasting(|| compare::flow_log(&players)))?;
+    }
     let [off, on] = players.each_ref().map(|player| player.cluster.lab.status("n1")["fast_path"].take());
     assert!(off["active"] == false && on["active"] == true, "{off} {on}");
     Ok(players)

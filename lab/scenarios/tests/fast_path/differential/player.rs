@@ -6,6 +6,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use super::burst::{self, Outcome};
 use super::cluster::Cluster;
 use super::connection::Connection;
 use super::script::{Change, Script, Slot, Step, Target};
@@ -14,7 +15,9 @@ pub(super) struct Player {
     slots: Vec<Slot>,
     pub(super) connections: Vec<Connection>,
     pub(super) cluster: Cluster,
+    pub(super) bursts: Vec<Outcome>,
     pub(super) is_denied: bool,
+    pub(super) is_encrypted: bool,
 }
 
 impl Player {
@@ -30,12 +33,23 @@ impl Player {
             connection
         };
         let connections = script.slots.iter().enumerate().map(connect).collect();
-        Player { slots: script.slots.clone(), connections, cluster, is_denied: false }
+        Player {
+            slots: script.slots.clone(),
+            connections,
+            cluster,
+            bursts: Vec::new(),
+            is_denied: false,
+            is_encrypted: false,
+        }
     }
 
     pub(super) fn play(&mut self, step: Step) {
         match step {
             Step::Traffic(slot, traffic) => self.connections[slot].play(traffic, self.is_denied),
+            Step::Burst(burst) => {
+                let earlier = self.bursts.iter().map(|outcome| outcome.connections.len()).sum();
+                self.bursts.push(burst::run(&self.cluster, burst, earlier));
+            }
             Step::Change(change) => self.change(change),
             Step::Idle { ms } => sleep(Duration::from_millis(ms)),
         }
@@ -59,6 +73,14 @@ impl Player {
             }
             Change::Path(path) => self.cluster.prefer(path),
             Change::Narrow(narrows) => self.cluster.narrow(narrows),
+            Change::Congest(congests) => self.cluster.congest(congests),
+            Change::Block { node, hook } => self.cluster.block(node, hook),
+            Change::Encrypt(encrypts) => {
+                self.cluster.encrypt(encrypts);
+                self.is_encrypted = encrypts;
+            }
+            Change::StopPeer => self.cluster.lab.end_agent("n2", Signal::SIGKILL),
+            Change::RemovePeer => self.cluster.remove_peer(),
             Change::Offloads(is_on) => self.cluster.set_offloads(is_on),
             Change::Suspend(suspends) => {
                 for node in ["n1", "n2"] {

@@ -14,6 +14,8 @@ pub(super) const BACKENDS: usize = 3;
 
 pub(super) const SLOTS: usize = 6;
 const EPISODES: usize = 36;
+/// Short connections follow one in this many episodes.
+const EPISODES_PER_BURST: usize = 6;
 /// Duration of an idle step. It is longer than the lease (lifetime) of a cache entry.
 const IDLE_MS: u64 = 1100;
 const MAX_IDLE_STEPS: usize = 2;
@@ -73,6 +75,21 @@ pub(super) enum Traffic {
     Reset(End),
 }
 
+/// Short TCP connections, one after the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Burst {
+    pub(super) target: Target,
+    pub(super) family: Family,
+    pub(super) count: usize,
+    /// The size of each request and response.
+    pub(super) size: usize,
+    /// True if the first backend connects to the client pod instead.
+    pub(super) is_reversed: bool,
+    /// True if the connections must fail.
+    pub(super) is_cut: bool,
+    pub(super) uses_ecn: bool,
+}
+
 /// A change to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
@@ -87,6 +104,18 @@ pub(super) enum Change {
     /// Lowers the MTU between the nodes, or restores it.
     Narrow(bool),
     Offloads(bool),
+    /// Makes the underlay mark packets as congested, or stop that.
+    Congest(bool),
+    /// Drops the tunnel's packets in one of a node's netfilter hooks, or in none.
+    Block {
+        node: usize,
+        hook: Option<&'static str>,
+    },
+    Encrypt(bool),
+    /// Kills the agent of `n2`. Only short connections may follow.
+    StopPeer,
+    /// Removes `n2` from the cluster.
+    RemovePeer,
     /// Suspends the agents, or resumes them. Seeds do not generate this.
     Suspend(bool),
     /// Runs `conntrack -D` for one slot.
@@ -99,6 +128,7 @@ pub(super) enum Change {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Traffic(usize, Traffic),
+    Burst(Burst),
     Change(Change),
     Idle { ms: u64 },
 }
@@ -118,7 +148,13 @@ impl Script {
         let script = Script { options, has_own_service: seed % 3 == 1, slots: Vec::new(), steps: Vec::new() };
         let mut generator = Generator { chance: SeededRng::new(seed), script, path: "vxlan" };
         (0..SLOTS).for_each(|number| generator.add_slot(number % 3 != 2));
-        (0..EPISODES).for_each(|_| generator.add_episode());
+        for episode in 1..=EPISODES {
+            generator.add_episode();
+            if episode % EPISODES_PER_BURST == 0 {
+                generator.add_short_episode();
+            }
+        }
+        generator.add_removal();
         generator.script
     }
 }
@@ -139,6 +175,11 @@ impl Generator {
     }
 
     fn add_slot(&mut self, is_tcp: bool) {
+        let (target, family) = self.destination();
+        self.script.slots.push(Slot { is_tcp, family, target });
+    }
+
+    fn destination(&mut self) -> (Target, Family) {
         let backend = Target::Backend(self.below(BACKENDS));
         let target = self.one_of(&[
             backend,
@@ -150,7 +191,7 @@ impl Generator {
         ]);
         let has_ipv6 = matches!(target, Target::Backend(_) | Target::Service);
         let family = if has_ipv6 { self.one_of(&Family::ALL) } else { Family::Ipv4 };
-        self.script.slots.push(Slot { is_tcp, family, target });
+        (target, family)
     }
 
     fn traffic(&mut self, slot: usize, traffic: Traffic) {
@@ -239,12 +280,74 @@ impl Generator {
                 self.traffic(slot, last);
             }
             (_, false) => {
-                let narrows = self.script.options != CALICO && self.path == "vxlan" && self.below(2) == 0;
+                let narrows = self.uses_vxlan() && self.below(2) == 0;
                 let segment = self.full_size(slot) - self.one_of(&[0, 0, 500]);
                 self.script.steps.extend(narrows.then_some(Step::Change(Change::Narrow(true))));
                 self.traffic(slot, Traffic::Segmented { count: 10, segment });
                 self.script.steps.extend(narrows.then_some(Step::Change(Change::Narrow(false))));
             }
+        }
+    }
+
+    /// Returns a burst to a random destination.
+    fn burst(&mut self) -> Burst {
+        let (target, family) = self.destination();
+        let size = self.one_of(&[20, 100, 100, 440, 3 * MTU]);
+        Burst { target, family, count: 8, size, is_reversed: false, is_cut: false, uses_ecn: false }
+    }
+
+    /// Returns a burst between the client pod and a pod on the other node.
+    fn remote_burst(&mut self) -> Burst {
+        let (family, is_reversed) = (self.one_of(&Family::ALL), self.below(2) == 0);
+        Burst { target: Target::Backend(0), family, is_reversed, ..self.burst() }
+    }
+
+    /// Adds short connections that fill the peer cache, a change, and connections that must fail.
+    fn add_cut(&mut self, burst: Burst, change: Change) {
+        let cut = Burst { count: 2, is_cut: true, ..burst };
+        self.script.steps.extend([Step::Burst(burst), Step::Change(change), Step::Burst(cut)]);
+    }
+
+    fn uses_vxlan(&self) -> bool {
+        self.script.options != CALICO && self.path == "vxlan"
+    }
+
+    /// Adds a group of steps with short connections.
+    fn add_short_episode(&mut self) {
+        let (any, remote) = (self.burst(), self.remote_burst());
+        match self.below(8) {
+            0 | 1 => {
+                self.change(Change::Congest(true));
+                self.script.steps.extend([any, remote].map(|it| Step::Burst(Burst { uses_ecn: true, ..it })));
+                self.change(Change::Congest(false));
+            }
+            2 => {
+                self.add_cut(remote, Change::Deny(true));
+                self.change(Change::Deny(false));
+            }
+            3 | 4 if self.uses_vxlan() => {
+                let (node, hook) = (self.below(2), self.one_of(&["input", "output"]));
+                self.add_cut(remote, Change::Block { node, hook: Some(hook) });
+                self.change(Change::Block { node, hook: None });
+            }
+            5 if self.script.options != CALICO => {
+                self.script.steps.push(Step::Burst(remote));
+                self.change(Change::Encrypt(true));
+                self.script.steps.push(Step::Burst(remote));
+                self.change(Change::Encrypt(false));
+                self.change(Change::Path(self.path));
+            }
+            _ => {}
+        }
+        self.script.steps.push(Step::Burst(any));
+    }
+
+    /// Ends the script with the removal of `n2`, whose pods then try to connect.
+    fn add_removal(&mut self) {
+        if self.uses_vxlan() {
+            let burst = Burst { is_reversed: true, ..self.remote_burst() };
+            self.change(Change::StopPeer);
+            self.add_cut(burst, Change::RemovePeer);
         }
     }
 

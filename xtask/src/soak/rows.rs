@@ -71,7 +71,7 @@ const ROWS: &[Row] = &[
     row("cached-kills", "100 agents killed under cached TCP and UDP flows: no packet is lost")
         .of("fast_path", "killed_agents")
         .with("TARTAN_FAST_PATH_KILLS", "100"),
-    row("crowded", "with 100,000 conntrack entries, deleting a pod delays no CNI ADD by more than 50 ms")
+    row("crowded", "with 100,000 conntrack entries, a CNI DEL takes at most twice as long, and delays no ADD at another address by more than 50 ms")
         .of("verdicts", "crowded::"),
     row("differential", "100 seeds of traffic and changes have the same outcome with and without the fast path")
         .of("fast_path", "differential::generated")

@@ -50,8 +50,6 @@ pub(super) type Outcome = Result<BTreeSet<IpAddr>, String>;
 pub(super) struct SweepQueue {
     pub(super) next: Job,
     next_start: Instant,
-    /// Overrides `next_start` for a job that a CNI DEL waits for.
-    scheduled_start: Option<Instant>,
     running: Option<(Job, Instant, Receiver<Outcome>)>,
     finished: Arc<EventFd>,
 }
@@ -60,23 +58,19 @@ impl SweepQueue {
     pub(super) fn new(now: Instant) -> anyhow::Result<SweepQueue> {
         let finished = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
         let finished = Arc::new(finished.context("cannot create an eventfd")?);
-        Ok(SweepQueue {
-            next: Job::default(),
-            next_start: now,
-            scheduled_start: None,
-            running: None,
-            finished,
-        })
+        Ok(SweepQueue { next: Job::default(), next_start: now, running: None, finished })
     }
 
     pub(super) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
         polls.tick_on(self.finished.as_fd());
-        polls.tick_at(self.is_ready().then_some(self.scheduled_start.unwrap_or(self.next_start)));
+        polls.tick_at(self.is_ready().then_some(self.next_start));
     }
 
-    /// Sets the start time of the next job, unless one is already set. An urgent job still starts immediately.
-    pub(super) fn start_at(&mut self, time: Instant) {
-        self.scheduled_start.get_or_insert(time);
+    /// Makes the next job wait until `time`, unless it already has work or becomes urgent.
+    pub(super) fn postpone_new_job(&mut self, time: Instant) {
+        if self.next.sweep == Sweep::default() {
+            self.next_start = self.next_start.max(time);
+        }
     }
 
     pub(super) fn jobs(&self) -> impl Iterator<Item = &Job> {
@@ -109,11 +103,10 @@ impl SweepQueue {
             self.next_start = now + if outcome.is_ok() { pause.min(MAX_PAUSE) } else { MAX_PAUSE };
             return self.running.take().map(|(job, ..)| (job, outcome));
         }
-        if !self.is_ready() || !is_urgent && now < self.scheduled_start.unwrap_or(self.next_start) {
+        if !self.is_ready() || !is_urgent && now < self.next_start {
             return None;
         }
         let job = std::mem::take(&mut self.next);
-        self.scheduled_start = None;
         // Skip the sweep if the table is empty. The sysctl is missing while `nf_conntrack` is not loaded.
         if kernel.sysctl_value(&SysctlKey::ConntrackCount).is_none_or(|count| count == 0) {
             return Some((job, Ok(BTreeSet::new())));

@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use tartan_dataplane::SysctlKey;
 use tartan_decide::World;
 use tartan_kernel::Cutoff;
 use tartan_model::{Attachment, Cidr, Endpoint};
@@ -22,8 +21,6 @@ use crate::kernel::NodeKernel;
 use crate::poll::PollSet;
 use crate::state::{Arrival, NodeState, unix_micros};
 
-/// Number of conntrack entries from which a CNI DEL waits for their cleanup. Scanning this many takes about 15 ms.
-const LARGE_TABLE: u32 = 5_000;
 /// Delay between a CNI DEL and the deletion of its conntrack entries. When a link goes down, masquerading makes the
 /// kernel scan the conntrack table without yielding the CPU. A simultaneous scan on a second CPU would delay new pods.
 const KERNEL_CLEANUP: Duration = Duration::from_millis(100);
@@ -125,27 +122,6 @@ impl Sweeper {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns true once a CNI DEL may be answered. If the table is large, the DEL waits until its conntrack entries
-    /// are deleted, so that the next pod with these addresses does not have to.
-    pub(crate) fn has_released(
-        &mut self,
-        addresses: &[IpAddr],
-        state: &mut NodeState,
-        kernel: &impl NodeKernel,
-        now: Instant,
-    ) -> bool {
-        if kernel.sysctl_value(&SysctlKey::ConntrackCount).is_none_or(|count| count < LARGE_TABLE) {
-            return true;
-        }
-        self.take_handovers(state);
-        if self.failure.is_none() && addresses.iter().any(|address| self.queue.next.emptied.contains(address))
-        {
-            self.queue.start_at(now + KERNEL_CLEANUP);
-        }
-        self.advance(state, kernel, now);
-        !addresses.iter().any(|address| self.is_covered(*address)) || self.failure.is_some()
-    }
-
     fn is_clean(&self, address: IpAddr) -> bool {
         let is_surveyed = || self.surveyed.iter().any(|block| block.contains(address));
         let is_empty = self.emptied.contains(&address) || is_surveyed() && !self.suspects.contains(&address);
@@ -183,7 +159,7 @@ impl Sweeper {
         timed_since_us: Option<u64>,
         now: Instant,
     ) {
-        self.take_handovers(state);
+        self.take_handovers(state, now);
         let world = state.world();
         let blocks: BTreeSet<Cidr> = world.ipam.own_blocks().map(|(_, block)| *block).collect();
         self.follow_blocks(&blocks);
@@ -199,13 +175,14 @@ impl Sweeper {
         }
     }
 
-    fn take_handovers(&mut self, state: &mut NodeState) {
+    fn take_handovers(&mut self, state: &mut NodeState, now: Instant) {
         let handovers = state.take_handovers();
         for address in handovers.released {
             // In a layer 2 segment the pod may be moving to another node: keep its entries until the owner is known.
             if self.owners.contains(address) {
                 self.suspects.insert(address);
             } else {
+                self.queue.postpone_new_job(now + KERNEL_CLEANUP);
                 self.empty(address);
             }
         }

@@ -1,14 +1,10 @@
 //! Handles a CNI DEL in steps: mark the interface, let the next reconciliation disable it, and release its addresses.
 
-use std::net::IpAddr;
-use std::time::Instant;
-
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::{Phase, Scope, Update};
 use tartan_fault::{Point, reach};
 use tartan_model::{AttachmentKey, Endpoint};
 
-use crate::conntrack::Sweeper;
 use crate::kernel::{KernelSync, NodeKernel, describe};
 use crate::pods::Pods;
 use crate::pods::recreate::is_container;
@@ -21,43 +17,23 @@ pub(super) struct DelInProgress {
     pub(super) reply: Reply<()>,
 }
 
-/// A CNI DEL that only waits for the conntrack entries of its addresses to be deleted.
-pub(super) struct ReleasedDel {
-    addresses: Vec<IpAddr>,
-    reply: Reply<()>,
-}
-
 impl Pods {
     /// Releases the interfaces that the last reconciliation disabled. Returns true if any DEL made progress.
     pub(super) fn advance_dels(
         &mut self,
         state: &mut NodeState,
         kernel: &KernelSync<impl NodeKernel>,
-        sweeper: &mut Sweeper,
-        now: Instant,
     ) -> bool {
-        let waiting = self.released.len();
-        for ReleasedDel { addresses, reply } in std::mem::take(&mut self.released) {
-            self.answer_when_swept(addresses, reply, |it| {
-                sweeper.has_released(it, state, kernel.kernel_ref(), now)
-            });
-        }
         let dels = std::mem::take(&mut self.detaching);
-        // A conntrack cleanup may have ended after an earlier CNI DEL was checked, and it wakes the loop only once.
-        // Report progress, so that all DELs are checked again.
-        let mut moved = !dels.is_empty() || self.released.len() < waiting;
+        let mut moved = !dels.is_empty();
         for DelInProgress { keys, reply } in dels {
-            let endpoints = keys.iter().filter_map(|key| state.world().workloads.endpoint(key));
-            let addresses: Vec<IpAddr> = endpoints.flat_map(|it| it.endpoint.addresses.clone()).collect();
             // Release every interface, even if one fails.
             let failed: Vec<Failure> =
                 keys.iter().filter_map(|key| self.release(key, state, kernel).err()).collect();
             let lines: Vec<&str> = failed.iter().map(|failure| failure.message.as_str()).collect();
             match failed.first() {
                 Some(first) => reply.send(Err(failure(first.code, lines.join("\n")))),
-                None => self.answer_when_swept(addresses, reply, |it| {
-                    sweeper.has_released(it, state, kernel.kernel_ref(), now)
-                }),
+                None => reply.send(Ok(())),
             }
             reach(Point::DelAnswered);
             // Docker and podman do not retry a failed DEL, so the agent does.
@@ -75,19 +51,6 @@ impl Pods {
             }
         }
         moved
-    }
-
-    fn answer_when_swept(
-        &mut self,
-        addresses: Vec<IpAddr>,
-        reply: Reply<()>,
-        is_swept: impl FnOnce(&[IpAddr]) -> bool,
-    ) {
-        if is_swept(&addresses) {
-            reply.send(Ok(()));
-        } else {
-            self.released.push(ReleasedDel { addresses, reply });
-        }
     }
 
     /// Releases the addresses of an interface that is being deleted. Fails unless its host end is down or gone.

@@ -38,7 +38,7 @@ use crate::reply::{Reply, failure};
 use crate::state::NodeState;
 use add::{AddInProgress, QueuedAdd};
 use check::QueuedCheck;
-use del::{DelInProgress, ReleasedDel};
+use del::DelInProgress;
 use recreate::InterfaceFailure;
 use runtimes::Runtimes;
 use service_routes::ServiceRoutes;
@@ -52,7 +52,6 @@ pub struct Pods {
     queued: Vec<QueuedAdd>,
     attaching: BTreeMap<AttachmentKey, AddInProgress>,
     detaching: Vec<DelInProgress>,
-    released: Vec<ReleasedDel>,
     /// Interfaces that must be removed although no runtime is waiting for a reply.
     background_removals: BTreeSet<AttachmentKey>,
     checks: Vec<QueuedCheck>,
@@ -87,7 +86,6 @@ impl Pods {
             queued: Vec::new(),
             attaching: BTreeMap::new(),
             detaching: Vec::new(),
-            released: Vec::new(),
             background_removals: state.leaving().collect(),
             checks: Vec::new(),
             missing_host_links: BTreeSet::new(),
@@ -169,7 +167,7 @@ impl Pods {
             self.leftovers_swept |= state.world().local.in_sync();
         }
         self.background_removals.extend(state.retry_journal(now));
-        let mut moved = self.advance_dels(state, kernel, sweeper, now);
+        let mut moved = self.advance_dels(state, kernel);
         moved |= self.advance_adds(state, kernel, sweeper, names, now);
         moved |= self.begin_adds(state, kernel, now);
         moved |= self.answer_reservations(state, now);

@@ -1,4 +1,4 @@
-//! Measures how long a new pod waits while a deleted pod's entries are removed from a large conntrack table.
+//! Measures how a large conntrack table delays the deletion of a pod, and the pods that are added meanwhile.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
@@ -11,7 +11,9 @@ use crate::add_pods;
 const ENTRIES: usize = 100_000;
 const ROUNDS: usize = 10;
 const MAX_DELAY_MS: f64 = 50.0;
-/// In each round, the ADD during a DEL starts this much later than in the one before.
+/// How many times as long a DEL may take as with an empty table.
+const MAX_DEL_RATIO: f64 = 2.0;
+/// In each round, the ADD after a DEL starts this much later than in the one before.
 const STEP: Duration = Duration::from_millis(30);
 const REST: Duration = Duration::from_millis(700);
 
@@ -30,53 +32,59 @@ fn timed_add(container: &Container, addresses: &[IpAddr]) -> (Vec<IpAddr>, Durat
     (container.add_as("pod", addresses), start.elapsed())
 }
 
+/// Adds a pod with `own_entries` conntrack entries, deletes it, and adds another one. Returns the times of the first ADD, the DEL
+/// and the second ADD. With `reuses`, the second pod gets the first one's address.
+fn replace_pod(lab: &Lab, round: usize, own_entries: usize, reuses: bool) -> [Duration; 3] {
+    let [old, new] = [1, 2].map(|number| Container::make(lab, "n1", number));
+    let (addresses, at_rest) = timed_add(&old, &[]);
+    fill(&old.netns(), lab.addresses("default/server")[0], own_entries);
+    let address = addresses[0].to_string();
+    let has_entries = || !lab.on_node("n1", &["conntrack", "-L", "-s", &address]).is_empty();
+    assert_eq!(has_entries(), own_entries > 0);
+    std::thread::sleep(REST);
+    let (run, deleted) = old.call("DEL");
+    run.ok();
+    if !reuses {
+        std::thread::sleep(STEP * round as u32);
+    }
+    let (_, delayed) = timed_add(&new, if reuses { &addresses } else { &[] });
+    assert!(!reuses || !has_entries(), "the new pod has inherited conntrack entries");
+    new.del();
+    std::thread::sleep(REST);
+    [at_rest, deleted, delayed]
+}
+
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
-fn deleting_a_pod_barely_delays_the_next_one() {
+fn a_large_table_barely_delays_del_and_add() {
     let lab = Lab::up("t-crowded", &["--preset", "canal", "--nodes", "1", "--pods", "0"]);
     add_pods(&lab, &["client@n1", "server@n1"]);
     lab.on_node("n1", &["sysctl", "-qw", "net.netfilter.nf_conntrack_udp_timeout=3600"]);
-    let server = lab.addresses("default/server")[0];
-    let count = || lab.on_node("n1", &["conntrack", "-C"]).trim().parse::<usize>().unwrap();
-    // Returns the times of an ADD at rest, of a DEL, and of the ADD during that DEL or directly after it.
-    let round = |number: usize, own_entries: usize, reuses: bool| {
-        let [old, new] = [1, 2].map(|number| Container::make(&lab, "n1", number));
-        let (addresses, at_rest) = timed_add(&old, &[]);
-        fill(&old.netns(), server, own_entries);
-        std::thread::sleep(REST);
-        assert!(count() >= ENTRIES);
-        let times = std::thread::scope(|scope| {
-            let deletion = scope.spawn(|| old.call("DEL"));
-            std::thread::sleep(STEP / 3 + STEP * number as u32);
-            while reuses && !deletion.is_finished() {
-                std::thread::sleep(STEP / 30);
-            }
-            let (_, delayed) = timed_add(&new, if reuses { &addresses } else { &[] });
-            let (run, deleted) = deletion.join().unwrap();
-            run.ok();
-            [at_rest, deleted, delayed]
-        });
-        new.del();
-        std::thread::sleep(REST);
-        times
-    };
-    let mut delays = Vec::new();
-    let mut measure = |what: &str, rounds: usize, own_entries: usize, reuses: bool| {
-        let all: Vec<[Duration; 3]> = (0..rounds).map(|number| round(number, own_entries, reuses)).collect();
+    // Returns the median time of a DEL, and the median and the longest delay of the following ADD, in milliseconds.
+    let measure = |own_entries: usize, reuses: bool| {
+        let all: Vec<_> = (0..ROUNDS).map(|round| replace_pod(&lab, round, own_entries, reuses)).collect();
         let quantile = |column: usize, share| {
             figures::quantile(&mut all.iter().map(|it| it[column]).collect::<Vec<_>>(), share)
         };
-        let [median, longest] = [0.5, 1.0].map(|share| quantile(2, share) - quantile(0, 0.5));
-        let figure = format!(
-            "{median:.1} ms later, at most {longest:.1} ms; the DEL takes {:.0} ms",
-            quantile(1, 0.5)
-        );
-        figures::row(what, &figure, "50 ms");
-        delays.push(longest);
+        [quantile(1, 0.5), quantile(2, 0.5) - quantile(0, 0.5), quantile(2, 1.0) - quantile(0, 0.5)]
     };
-    measure("ADD during the DEL of a pod that has all entries", ROUNDS, ENTRIES, false);
-    fill(&lab.netns("default_client"), server, ENTRIES);
-    measure("ADD during the DEL of a pod that has 100 of them", ROUNDS, 100, false);
-    measure("ADD at that pod's address, directly after its DEL", ROUNDS, 100, true);
-    assert!(delays.iter().all(|delay| *delay <= MAX_DELAY_MS), "{delays:?}");
+    let [empty, ..] = measure(0, false);
+    let all = measure(ENTRIES, false);
+    fill(&lab.netns("default_client"), lab.addresses("default/server")[0], ENTRIES);
+    assert!(lab.on_node("n1", &["conntrack", "-C"]).trim().parse::<usize>().unwrap() >= ENTRIES);
+    let (some, reused) = (measure(100, false), measure(100, true));
+    for (what, [del, median, longest]) in [
+        ("A pod with all entries is deleted", all),
+        ("A pod with 100 of them is deleted", some),
+        ("The next pod gets its address", reused),
+    ] {
+        let ratio = del / empty;
+        let figure = format!(
+            "DEL takes {ratio:.2} times {empty:.1} ms; the next ADD {median:.1} ms longer, at most {longest:.1} ms"
+        );
+        figures::row(what, &figure, "");
+    }
+    for [del, _, longest] in [all, some] {
+        assert!(del <= MAX_DEL_RATIO * empty && longest <= MAX_DELAY_MS);
+    }
 }

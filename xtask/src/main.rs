@@ -85,8 +85,7 @@ enum Verb {
     /// Run Kubernetes' sig-network and ClusterNetworkPolicy tests on a new cluster (root, Go).
     Conformance(conformance::Options),
     /// Run the benchmarks and write bench/RESULTS.md (root).
-    #[command(after_help = "Example:\n  cargo xtask bench && git diff bench/RESULTS.md")]
-    Bench,
+    Bench(bench::Options),
     /// Run the long tests (random faults, killed agents, thousands of pods) and print their results (root).
     Soak(soak::Options),
     /// Fail unless a lab could run in a user namespace.
@@ -119,7 +118,7 @@ fn dispatch(verb: Verb, root: &std::path::Path) -> Result<ExitCode> {
         Verb::Envoy => envoy::run(root)?,
         Verb::Kubernetes(verb) => kubernetes::run(root, &verb)?,
         Verb::Conformance(options) => conformance::run(root, &options)?,
-        Verb::Bench => bench::run(root)?,
+        Verb::Bench(options) => bench::run(root, &options)?,
         Verb::Soak(options) => soak::run(root, &options)?,
     }
     Ok(ExitCode::SUCCESS)

@@ -2,19 +2,38 @@
 
 use std::time::Duration;
 
-use tartan_model::Family;
+use tartan_model::{Cidr, Family};
 use tartan_scenarios::policies::apply;
 use tartan_scenarios::traffic::{CONNECTIONS, Metric};
 use tartan_scenarios::{Lab, figures, lock, programs};
 
 use crate::product_rules::{Rules, SERVICES};
 use crate::stand_in::{ManualNetwork, VXLAN_PORT};
-use crate::{ROUNDS, measure, median, pods, print, series};
+use crate::{ROUNDS, Series, measure, median, pods, print, series};
 
 const NODES: [&str; 2] = ["n1", "n2"];
 /// Isolates all pods, and allows them to reach each other.
 const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: pods}, \
                       spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}";
+
+/// Starts a lab with one pod on each of two nodes, and a policy that isolates the pods.
+pub(crate) fn isolated_pods(name: &str, family: Family, flags: &[&str]) -> Lab {
+    let word = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
+    let size = ["--nodes", "2", "--pods", "1", "--family", word, "--underlay", "ipv4"];
+    let lab = Lab::beside(name, &[&size, flags].concat());
+    apply(&lab, POLICY);
+    lab
+}
+
+/// Adds the model of kube-proxy's rules to both nodes.
+pub(crate) fn with_kube_proxy(lab: Lab) -> Lab {
+    for node in NODES {
+        for family in Family::ALL {
+            Rules::new(family).with_kube_proxy().install(&lab.netns_name(node));
+        }
+    }
+    lab
+}
 
 #[test]
 #[ignore = "a benchmark: cargo xtask bench"]
@@ -26,23 +45,15 @@ fn compare() {
             "Traffic between pods on two nodes over an IPv4 underlay, relative to IPv4 traffic between the hosts in the same round \
              (median of {ROUNDS} rounds). Tartan has default settings, and a policy isolates the pods. A stand-in imitates another \
              product, which was not measured itself. The stand-ins for Canal and Calico have the product's data path, conntrack, and a \
-             model of its iptables rules with one policy. Their nodes and Tartan's nodes have kube-proxy's rules for {SERVICES} Services. The bare stand-ins have no rules, \
+             model of its iptables rules with one policy. Their nodes and Tartan's nodes have kube-proxy's rules for {SERVICES} Services. All these rules exist for both address families. The bare stand-ins have no rules, \
              no conntrack and no anti-spoofing. Routes are measured with IPv4 only. The CPU time per GB is that of the whole machine."
         ),
     );
     for (family, word) in [(Family::Ipv4, "ipv4"), (Family::Ipv6, "ipv6")] {
-        let up = |name, flags: &[&str]| {
-            let lab = Lab::beside(
-                name,
-                &[&["--nodes", "2", "--pods", "1", "--family", word, "--underlay", "ipv4"], flags].concat(),
-            );
-            apply(&lab, POLICY);
-            NODES.iter().for_each(|node| Rules::new(family).with_kube_proxy().install(&lab.netns_name(node)));
-            lab
-        };
+        let up = |name, flags: &[&str]| with_kube_proxy(isolated_pods(name, family, flags));
         let [on, again] = ["bench-on", "bench-again"].map(|name| up(name, &["--preset", "canal"]));
         let off = up("bench-off", &["--preset", "canal", "--set", "fastPath=off"]);
-        let calico_rules = |pool| Rules::new(family).with_calico(pool).with_kube_proxy();
+        let calico_rules = |pool: Cidr| Rules::new(pool.family()).with_calico(pool).with_kube_proxy();
         let canal = |lab| {
             let rules = |pool, block| calico_rules(pool).with_flannel(pool, block);
             ManualNetwork::overlay(lab, Family::Ipv4, family).with_rules(rules)
@@ -74,9 +85,21 @@ fn compare() {
         measure(&mut all);
         assert!(on.status("n1")["fast_path"]["hits"].as_u64() > Some(0), "the fast path was not used");
         print(&format!("{word} pods"), &all);
+        print_ratio(&all, "Tartan, canal", "Stand-in: Calico, VXLAN", 0.90);
         print_agent_time(&on);
     }
     println!("BENCH-END");
+}
+
+/// Prints the time of a short connection in one network relative to another, with the aim.
+fn print_ratio(all: &[Series], name: &str, other: &str, limit: f64) {
+    let metric = Metric::ALL.iter().position(|metric| *metric == Metric::ShortConnection).unwrap();
+    let [own, others] = [name, other].map(|name| all.iter().find(|series| series.name == name).unwrap());
+    let ratio = own.ratio_to(others, metric);
+    let aim = figures::aim(&format!("at most {limit:.2}"), ratio <= limit);
+    println!(
+        "A short connection with \"{name}\" takes {ratio:.2} of the time with \"{other}\". The aim is {aim}.\n"
+    );
 }
 
 /// Prints the CPU time that the agents use for each short connection. They run on other cores, so the tables omit it.

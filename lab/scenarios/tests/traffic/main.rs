@@ -8,6 +8,7 @@
 )]
 
 mod fast_path;
+mod other_networks;
 mod product_rules;
 mod sleeve;
 mod stand_in;
@@ -21,10 +22,19 @@ const WARM_UP: usize = 1;
 
 /// The measurements of one network path.
 struct Series {
-    name: &'static str,
+    name: String,
     way: Way,
     /// The values of each metric.
     values: [Vec<f64>; Metric::ALL.len()],
+}
+
+impl Series {
+    /// Returns the median of a metric's ratios to another path in the same round.
+    fn ratio_to(&self, other: &Series, metric: usize) -> f64 {
+        median(
+            self.values[metric].iter().zip(&other.values[metric]).map(|(own, other)| own / other).collect(),
+        )
+    }
 }
 
 fn measure(all: &mut [Series]) {
@@ -45,8 +55,8 @@ fn measure(all: &mut [Series]) {
     }
 }
 
-fn series(name: &'static str, way: Way) -> Series {
-    Series { name, way, values: Default::default() }
+fn series(name: &str, way: Way) -> Series {
+    Series { name: name.into(), way, values: Default::default() }
 }
 
 /// Returns the path from the first node's pod to the second node's pod.
@@ -67,12 +77,9 @@ fn print(word: &str, all: &[Series]) {
         format!("{} {}", metric.name(), if metric.is_rate() { '↑' } else { '↓' })
     });
     println!("|---|{}", "---|".repeat(Metric::ALL.len()));
-    row(hosts.name, &|at, metric| metric.shown(median(hosts.values[at].clone())));
+    row(&hosts.name, &|at, metric| metric.shown(median(hosts.values[at].clone())));
     for series in others {
-        row(series.name, &|at, _| {
-            let ratios = series.values[at].iter().zip(&hosts.values[at]).map(|(value, base)| value / base);
-            format!("{:.2}", median(ratios.collect()))
-        });
+        row(&series.name, &|at, _| format!("{:.2}", series.ratio_to(hosts, at)));
     }
     println!();
 }

@@ -59,11 +59,14 @@ impl ManualNetwork {
         network
     }
 
-    /// Installs iptables rules on both hosts. `rules` receives the pool of all pods and the host's block.
+    /// Installs iptables rules for both address families on both hosts, so that a tunnel's outer packets also pass netfilter.
+    /// `rules` receives the pool of all pods and the host's block.
     pub(crate) fn with_rules(self, rules: impl Fn(Cidr, Cidr) -> Rules) -> ManualNetwork {
-        let pool = if self.family == Family::Ipv4 { "10.99.0.0/16" } else { "fd00:99::/48" };
         for host in &self.hosts {
-            rules(pool.parse().expect("a pool"), host.block(self.family)).install(&host.netns);
+            for pool in ["10.99.0.0/16", "fd00:99::/48"] {
+                let pool: Cidr = pool.parse().expect("a pool");
+                rules(pool, host.block(pool.family())).install(&host.netns);
+            }
         }
         self
     }

@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use tartan_model::{AttachmentKey, Cidr, Family, Node, NodeId, NodeName, PodName};
 use tartan_objects::network::Network;
@@ -130,7 +129,7 @@ fn node_in_segment(world: &World, address: IpAddr) -> Option<NodeId> {
 /// The pod that has an address.
 pub(crate) struct PodAt<'a> {
     pub(crate) node: NodeId,
-    pub(crate) key: Arc<AttachmentKey>,
+    pub(crate) key: AttachmentKey,
     pub(crate) name: &'a PodName,
 }
 

@@ -347,7 +347,7 @@ mod tests {
             public_addresses: Vec::new(),
             nat: Vec::new(),
             mtu: Mtu::ETHERNET,
-            labels: BTreeMap::new(),
+            labels: BTreeMap::new().into(),
             sleeve: None,
             unreachable: None,
             knows: 0,

@@ -96,7 +96,7 @@ impl LocalNode {
             public_addresses,
             nat: self.nat.clone(),
             mtu,
-            labels,
+            labels: labels.into(),
             sleeve,
             unreachable,
             knows,
@@ -159,7 +159,7 @@ impl LocalNode {
 
     /// Returns all labels of this node, including those of its Node object.
     pub(crate) fn labels(&self, objects: &Objects) -> BTreeMap<String, String> {
-        objects.merge_node_labels(&self.name, &self.labels)
+        objects.merge_node_labels(&self.name, self.labels.clone())
     }
 
     pub(crate) fn marks_addresses(&self) -> bool {

@@ -56,17 +56,17 @@ impl Objects {
 
     /// Returns all labels of a node. See [`Objects::merge_node_labels`].
     pub(crate) fn node_labels(&self, node: &Node) -> BTreeMap<String, String> {
-        self.merge_node_labels(&node.name, &node.labels)
+        self.merge_node_labels(&node.name, node.labels.to_map())
     }
 
     /// Merges the built-in labels, the labels from the agent's configuration and the labels of the Node object. Later ones win.
     pub(crate) fn merge_node_labels(
         &self,
         name: &NodeName,
-        configured: &BTreeMap<String, String>,
+        configured: BTreeMap<String, String>,
     ) -> BTreeMap<String, String> {
         let mut labels = built_in_node_labels(name.as_str());
-        labels.extend(configured.clone());
+        labels.extend(configured);
         let written = self.node(name).into_iter().flat_map(|node| &node.metadata.labels);
         labels.extend(written.map(|(key, value)| (key.as_str().to_owned(), value.as_str().to_owned())));
         labels
@@ -90,7 +90,7 @@ mod tests {
             public_addresses: Vec::new(),
             nat: Vec::new(),
             mtu: Mtu::ETHERNET,
-            labels: BTreeMap::from(own),
+            labels: BTreeMap::from(own).into(),
             sleeve: None,
             unreachable: None,
             knows: 0,

@@ -14,7 +14,7 @@ use crate::{LocalNode, PeerEncryption, Record};
 pub struct Peers {
     local: NodeId,
     /// Includes the local node, as the store has it.
-    nodes: BTreeMap<NodeId, Node>,
+    nodes: BTreeMap<NodeId, Box<Node>>,
     /// The nodes behind each public (NAT) address. Tunnel packets cannot distinguish nodes that share one.
     by_public_address: BTreeMap<IpAddr, BTreeSet<NodeId>>,
     /// The public keys that nodes publish, each with its node.
@@ -39,12 +39,12 @@ impl Peers {
 
     /// Returns the nodes other than the local one.
     pub fn iter(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.values().filter(|node| node.id != self.local)
+        self.all().filter(|node| node.id != self.local)
     }
 
     /// Returns every node in the store, including the local one.
     pub fn all(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.values()
+        self.nodes.values().map(Box::as_ref)
     }
 
     /// Returns the peers, followed by the current state of the local node, which the store may not have yet.
@@ -54,7 +54,7 @@ impl Peers {
 
     /// Returns a node in the store, which may be the local one.
     pub fn get(&self, id: &NodeId) -> Option<&Node> {
-        self.nodes.get(id)
+        self.nodes.get(id).map(Box::as_ref)
     }
 
     /// Returns a node's name, or its ID if the node is unknown.
@@ -112,7 +112,7 @@ impl Peers {
 
     /// Stores or removes a node. Returns its previous entry.
     pub(crate) fn set_node(&mut self, id: NodeId, node: Option<Node>) -> Option<Node> {
-        let old = self.nodes.remove(&id);
+        let old = self.nodes.remove(&id).map(|old| *old);
         for address in old.iter().flat_map(|old| &old.public_addresses) {
             if let Some(nodes) = self.by_public_address.get_mut(address) {
                 nodes.remove(&id);
@@ -124,12 +124,15 @@ impl Peers {
         for key in old.iter().flat_map(Node::keys) {
             self.keys.remove(&(key, id));
         }
-        if let Some(node) = node {
+        if let Some(mut node) = node {
+            if let Some(other) = self.nodes.values().next() {
+                node.labels.share_with(&other.labels);
+            }
             self.keys.extend(node.keys().map(|key| (key, id)));
             for address in &node.public_addresses {
                 self.by_public_address.entry(*address).or_default().insert(id);
             }
-            self.nodes.insert(id, node);
+            self.nodes.insert(id, Box::new(node));
         }
         old
     }

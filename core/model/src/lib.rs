@@ -15,6 +15,7 @@ mod loans;
 mod name;
 mod names;
 mod node;
+mod node_labels;
 mod order;
 mod pool;
 mod port_block;
@@ -45,6 +46,7 @@ pub use node::{
     Attachment, AttachmentKey, Endpoint, NatAddress, NetnsLocation, Node, NotServed, Path, PathFault,
     PathProperties,
 };
+pub use node_labels::NodeLabels;
 pub use order::Order;
 pub use pool::{
     MAX_RESERVATIONS, MIN_BLOCK_ADDRESSES, MIN_POOL_ADDRESSES, Pool, PoolAccess, PoolError, Reservation,

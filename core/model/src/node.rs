@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::name::shorten;
+use crate::node_labels::NodeLabels;
 use crate::{
     AddressLoans, Bandwidth, Cidr, Container, ContainerId, Family, Feature, HealthSummary, HostPort, IfName,
     InterfaceAddress, ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, PublicKey, SleeveEnd,
@@ -35,8 +36,8 @@ pub struct Node {
     /// The underlay's MTU in bytes.
     pub mtu: Mtu,
     /// Labels from the node's configuration. Releases before 0.2 ignore this field.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub labels: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "NodeLabels::is_empty")]
+    pub labels: NodeLabels,
     /// The node's end of the sleeve (the userspace UDP tunnel). Releases before 0.2 do not publish it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleeve: Option<SleeveEnd>,

@@ -6,7 +6,7 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use thiserror::Error;
 
 pub use change::{InvalidLabelChange, LabelChange};
@@ -135,10 +135,39 @@ pub fn shorten(text: &str) -> String {
 #[serde(rename_all = "camelCase", deny_unknown_fields, try_from = "WrittenSelector")]
 pub struct LabelSelector {
     /// Labels that must have exactly these values.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub match_labels: Labels,
+    #[serde(skip_serializing_if = "MatchLabels::is_empty")]
+    pub match_labels: MatchLabels,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub match_expressions: Vec<Requirement>,
+}
+
+/// The `matchLabels` of a selector, sorted by key. A cluster can have tens of thousands of selectors, and even with one label a
+/// [`Labels`] map takes ten times as much memory.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MatchLabels(Box<[(LabelKey, LabelValue)]>);
+
+impl MatchLabels {
+    pub fn iter(&self) -> impl Iterator<Item = (&LabelKey, &LabelValue)> {
+        self.0.iter().map(|(key, value)| (key, value))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl From<Labels> for MatchLabels {
+    fn from(labels: Labels) -> MatchLabels {
+        let mut pairs = Vec::with_capacity(labels.len());
+        pairs.extend(labels);
+        MatchLabels(pairs.into())
+    }
+}
+
+impl Serialize for MatchLabels {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter())
+    }
 }
 
 impl LabelSelector {
@@ -207,7 +236,7 @@ impl TryFrom<WrittenSelector> for LabelSelector {
         if match_labels.len() + match_expressions.len() > MAX_REQUIREMENTS {
             return Err(LabelError::Requirements);
         }
-        Ok(LabelSelector { match_labels, match_expressions })
+        Ok(LabelSelector { match_labels: match_labels.into(), match_expressions })
     }
 }
 

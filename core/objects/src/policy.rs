@@ -183,7 +183,9 @@ impl<T> TryFrom<Option<Vec<OrEmpty<T>>>> for Parts<T> {
 }
 
 fn bounded<T>(list: Option<Vec<T>>, most: usize, what: &'static str) -> Result<Vec<T>, PolicyError> {
-    let list = list.unwrap_or_default();
+    let mut list = list.unwrap_or_default();
+    // Most lists have one element, and room for four.
+    list.shrink_to_fit();
     if list.len() > most { Err(PolicyError::TooMany { most, what }) } else { Ok(list) }
 }
 

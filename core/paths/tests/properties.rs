@@ -33,7 +33,7 @@ fn node(name: &str, mtu: u32, addresses: &[&str]) -> Node {
         public_addresses: Vec::new(),
         nat: Vec::new(),
         mtu: mtu.try_into().unwrap(),
-        labels: BTreeMap::new(),
+        labels: BTreeMap::new().into(),
         sleeve: Some(SleeveEnd { port: SleeveEnd::PORT, key: None }),
         unreachable: None,
         knows: 0,

@@ -69,6 +69,7 @@ impl PeerSetDefinition {
                 break;
             }
         }
+        reached.shrink_to_fit();
         PeerSetDefinition { direction, by_packet, local_peers_only, tiers: reached }
     }
 
@@ -136,6 +137,7 @@ impl TierDefinition {
         while self.rules.last().is_some_and(|last| last.action == same) {
             self.rules.pop();
         }
+        self.rules.shrink_to_fit();
         self
     }
 

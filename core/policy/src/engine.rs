@@ -3,6 +3,7 @@
 //!
 //! The result depends only on the current input, not on the order of changes.
 
+mod endpoint_slots;
 mod endpoints;
 mod hosts;
 mod identities;
@@ -29,6 +30,7 @@ use crate::ports::PortNames;
 use crate::slab::Slab;
 use crate::{Selector, waypoint};
 
+use endpoint_slots::EndpointSlots;
 pub use hosts::DEFAULT_ALLOW;
 pub(crate) use service_mesh::{MeshRole, with_optimistic_tiers};
 
@@ -111,14 +113,14 @@ pub struct HostIdentity {
 pub struct Engine<K> {
     namespaces: Namespaces,
     accounts: BTreeMap<(Name, String), LabelMap>,
-    policies: BTreeMap<PolicyId, Policy>,
+    policies: BTreeMap<PolicyId, Box<Policy>>,
     /// Calico profiles: fallback rules for a host endpoint's connections that no policy allows or denies.
     profiles: BTreeMap<Name, Policy>,
-    /// For each selector ID, the policies that select their endpoints with that selector.
-    policies_by_selector: Slab<BTreeSet<PolicyId>>,
+    /// For each selector ID, the policies that select their endpoints with that selector, sorted. Most have only one.
+    policies_by_selector: Slab<Vec<PolicyId>>,
     own_conditions: OwnConditions,
     endpoints: Slab<EndpointEntry<K>>,
-    slots: HashMap<K, Slot>,
+    slots: EndpointSlots,
     /// The pods on this node.
     local: BTreeSet<Slot>,
     /// The host endpoints of this node, with their identities.
@@ -127,13 +129,13 @@ pub struct Engine<K> {
     /// no host endpoint applies.
     enforcing_hosts: BTreeMap<IpAddr, Option<K>>,
     by_namespace: HashMap<Name, BTreeSet<Slot>>,
-    /// The endpoints that have each address, sorted and without duplicates. Almost every address has only one.
-    by_address: HashMap<IpAddr, Vec<Slot>>,
+    /// Each address with each endpoint that has it.
+    by_address: BTreeSet<(IpAddr, Slot)>,
     ports: PortNameIndex,
     index: Index,
     sets: NetworkSets<K>,
     identities: BTreeMap<IdentityId, SharedIdentity>,
-    peer_sets: BTreeMap<PeerSetId, CompiledPeerSet>,
+    peer_sets: BTreeMap<PeerSetId, Box<CompiledPeerSet>>,
     address_sets: AddressSets,
     /// For each selector in the endpoint index, the peer sets that use it and can have entries for any pod.
     peer_sets_by_selector: Slab<BTreeSet<PeerSetId>>,
@@ -260,12 +262,12 @@ impl<K> Default for Engine<K> {
             policies_by_selector: Slab::default(),
             own_conditions: OwnConditions::default(),
             endpoints: Slab::default(),
-            slots: HashMap::new(),
+            slots: EndpointSlots::default(),
             local: BTreeSet::new(),
             hosts: BTreeMap::new(),
             enforcing_hosts: BTreeMap::new(),
             by_namespace: HashMap::new(),
-            by_address: HashMap::new(),
+            by_address: BTreeSet::new(),
             ports: PortNameIndex::default(),
             index: Index::default(),
             sets: NetworkSets::default(),
@@ -308,7 +310,7 @@ impl<K: Key> Engine<K> {
     /// Adds, replaces or removes a policy, but defers compilation to [`Engine::settle`]. After a batch of updates, an
     /// endpoint that many policies select is then compiled only once.
     pub fn put_policy(&mut self, id: &PolicyId, policy: Option<Policy>) {
-        if self.policies.get(id) == policy.as_ref() {
+        if self.policies.get(id).map(Box::as_ref) == policy.as_ref() {
             return;
         }
         self.identity_cache.clear();
@@ -323,10 +325,13 @@ impl<K: Key> Engine<K> {
             let selector = self.acquire_selector(&policy.selector);
             self.dirty.extend(self.index.matched(selector));
             if let Some(policies) = self.policies_by_selector.or_default(selector) {
-                policies.insert(id.clone());
+                if policies.is_empty() {
+                    policies.reserve_exact(1);
+                }
+                policies.insert(policies.partition_point(|other| other < id), id.clone());
             }
             self.track_own_conditions(&policy, true);
-            self.policies.insert(id.clone(), policy);
+            self.policies.insert(id.clone(), Box::new(policy));
         }
     }
 
@@ -417,7 +422,9 @@ impl<K: Key> Engine<K> {
 
     fn release_policy_selector(&mut self, selector: SelectorId, id: &PolicyId) {
         if let Some(policies) = self.policies_by_selector.get_mut(selector) {
-            policies.remove(id);
+            if let Ok(at) = policies.binary_search(id) {
+                policies.remove(at);
+            }
             if policies.is_empty() {
                 self.policies_by_selector.take(selector);
             }

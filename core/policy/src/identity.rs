@@ -240,6 +240,7 @@ impl<'a> IdentityBuilder<'a> {
         let pairs: usize =
             by_client.map(|class| blocks((class.first, class.last)) * blocks(class.clients)).sum();
         let fits = self.context.direction == Direction::Egress || pairs <= MAX_PEERS;
+        classes.shrink_to_fit();
         fits.then_some(IdentityDefinition { classes, otherwise, exceeds_limit: false })
     }
 

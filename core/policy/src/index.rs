@@ -29,7 +29,7 @@ type StringMap<T> = HashMap<String, T, RandomState>;
 /// The selectors in use, and the endpoints that each one matches.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Index {
-    ids: BTreeMap<Selector, SelectorId>,
+    ids: BTreeMap<Arc<Selector>, SelectorId>,
     selectors: Slab<SelectorEntry>,
     /// Selectors that require no particular label, and therefore must be tested against every group.
     always_tested: BTreeSet<SelectorId>,
@@ -62,7 +62,7 @@ struct Posting {
 
 #[derive(Debug, Clone)]
 struct SelectorEntry {
-    selector: Selector,
+    selector: Arc<Selector>,
     users: usize,
     required: Option<Vec<LabelTerm>>,
     matched: BTreeSet<GroupId>,
@@ -95,7 +95,8 @@ impl Index {
             return id;
         }
         let id = self.selectors.reserve();
-        self.ids.insert(selector.clone(), id);
+        let shared = Arc::new(selector.clone());
+        self.ids.insert(shared.clone(), id);
         let required = required_labels(selector, &|term| {
             self.posting(term).map_or(0, |posting| posting.selectors.len())
         });
@@ -112,7 +113,7 @@ impl Index {
                 group.matched_by.insert(at, id);
             }
         }
-        self.selectors.put(id, SelectorEntry { selector: selector.clone(), users: 1, required, matched });
+        self.selectors.put(id, SelectorEntry { selector: shared, users: 1, required, matched });
         id
     }
 

@@ -56,6 +56,10 @@ pub(crate) struct NetworkSets<K> {
     by_address: BTreeMap<IpAddr, BTreeSet<Slot>>,
     /// Sets that contain address ranges. These are searched linearly.
     by_range: BTreeSet<Slot>,
+    /// The ranges from which pods get their addresses, and the sets in `by_range` that overlap them. Most lookups are for pods,
+    /// and most sets have only outside addresses.
+    pod_ranges: AddressRanges,
+    by_pod_range: BTreeSet<Slot>,
 }
 
 /// The effects of a change to network sets.
@@ -86,6 +90,8 @@ impl<K> Default for NetworkSets<K> {
             index: Index::default(),
             by_address: BTreeMap::new(),
             by_range: BTreeSet::new(),
+            pod_ranges: AddressRanges::default(),
+            by_pod_range: BTreeSet::new(),
         }
     }
 }
@@ -101,6 +107,10 @@ impl NetworkSet {
             ports: Vec::new(),
             addresses: AddressRanges::of(addresses.iter().copied().map(Cidr::host)),
         }
+    }
+
+    fn overlaps(&self, ranges: &AddressRanges) -> bool {
+        !ranges.intersection(&self.addresses).is_empty()
     }
 
     /// Returns the set's addresses if all of them are single addresses, or `None` if it contains a larger range.
@@ -173,6 +183,15 @@ impl<K: Clone + Ord> NetworkSets<K> {
         Some(SetChange { addresses, selectors, has_named_ports })
     }
 
+    /// Sets the ranges in which lookups are fast. They change no result.
+    pub(crate) fn set_pod_ranges(&mut self, ranges: AddressRanges) {
+        if ranges != self.pod_ranges {
+            let overlaps = |slot: &Slot| self.sets.get(*slot).is_some_and(|set| set.overlaps(&ranges));
+            self.by_pod_range = self.by_range.iter().copied().filter(overlaps).collect();
+            self.pod_ranges = ranges;
+        }
+    }
+
     /// Adds a set to the address index.
     fn index_addresses(&mut self, slot: Slot, set: &NetworkSet) {
         match set.single_addresses() {
@@ -183,12 +202,16 @@ impl<K: Clone + Ord> NetworkSets<K> {
             }
             None => {
                 self.by_range.insert(slot);
+                if set.overlaps(&self.pod_ranges) {
+                    self.by_pod_range.insert(slot);
+                }
             }
         }
     }
 
     fn unindex_addresses(&mut self, slot: Slot, set: &NetworkSet) {
         self.by_range.remove(&slot);
+        self.by_pod_range.remove(&slot);
         for address in set.single_addresses().into_iter().flatten() {
             if let Some(slots) = self.by_address.get_mut(&address) {
                 slots.remove(&slot);
@@ -265,7 +288,8 @@ impl<K: Clone + Ord> NetworkSets<K> {
     /// Returns the sets that contain an address.
     pub(crate) fn containing(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &NetworkSet)> {
         let single = self.by_address.get(&address).into_iter().flatten();
-        let sets = single.chain(&self.by_range).filter_map(|slot| Some((*slot, self.sets.get(*slot)?)));
+        let with_ranges = if self.pod_ranges.contains(address) { &self.by_pod_range } else { &self.by_range };
+        let sets = single.chain(with_ranges).filter_map(|slot| Some((*slot, self.sets.get(*slot)?)));
         sets.filter(move |(_, set)| set.addresses.contains(address))
     }
 

@@ -185,7 +185,7 @@ impl CompiledPeerSet {
         mut id: impl FnMut(&Selector) -> SelectorId,
         mut id_in_sets: impl FnMut(&Selector) -> SelectorId,
     ) -> CompiledPeerSet {
-        let mut peers = Vec::new();
+        let mut peers = Vec::with_capacity(definition.peers().count());
         let mut tiers: Vec<(Range<u32>, TierDefault)> =
             definition.tiers.iter().map(|tier| (0..0, tier.end)).collect();
         for (tier_index, action, condition) in definition.peers() {

@@ -131,6 +131,10 @@ impl PeerPaths {
             {
                 verdict = Verdict::Faulty(PathFault::NoAnswerForPeer);
             }
+            // A path that has never been faulty needs no record. With thousands of peers, records would take megabytes.
+            if !matches!(verdict, Verdict::Faulty(_)) && !self.records.contains_key(&path) {
+                continue;
+            }
             let record = self.records.entry(path).or_default();
             if record.take(verdict, now) {
                 changes.push((path, record.fault));

@@ -174,6 +174,9 @@ impl<S: Ord + Clone> Reconciler<S> {
             self.receive_events(kernel, round == 0, now)?;
             let steps = self.plan_dirty(sweep);
             if steps.is_empty() {
+                // After a start, this set has every row. Only a change of a link can explain a later failure.
+                self.externally_changed
+                    .retain(|key| matches!(key, Key::Link(_) | Key::Address(..)) || self.dirty.contains(key));
                 // Do not poll again. Later notifications must stay queued so that they wake the caller.
                 return Ok(());
             }
@@ -222,11 +225,18 @@ impl<S: Ord + Clone> Reconciler<S> {
                 self.everything.failed(now);
             });
         }
+        let mut policy_keys = Vec::new();
         for notice in notices.rows {
             let key = notice.key();
             let (is_foreign, is_gone) =
                 (matches!(notice, Notice::Foreign(..)), matches!(notice, Notice::Gone(_)));
-            if self.observed.observe(notice) {
+            let is_changed = self.observed.observe(notice);
+            if is_changed && !is_gone && matches!(key, Key::Policy(_)) {
+                // A start reports up to hundreds of thousands of these rows. If short-lived allocations alternated with
+                // those of the observed rows, the allocator could not return their memory.
+                self.observed.rows.share(&key, self.desired.rows());
+                policy_keys.push(key);
+            } else if is_changed {
                 self.externally_changed.insert(key.clone());
                 self.note_change(key);
             } else if let (Key::Link(name), true) = (&key, is_foreign) {
@@ -244,6 +254,10 @@ impl<S: Ord + Clone> Reconciler<S> {
                     self.retry_blocked_by(&key);
                 }
             }
+        }
+        for key in policy_keys {
+            self.externally_changed.insert(key.clone());
+            self.note_change(key);
         }
         // A read can fail because another process keeps changing the table. That must not prevent the other reads.
         if self.routes.take(now) {

@@ -64,7 +64,7 @@ pub(super) fn set_published(
     key: AttachmentKey,
     published: Option<PublishedEndpoint>,
 ) -> Effects {
-    let Some(moved) = world.workloads.set_published(node, key.clone(), published, &world.networks) else {
+    let Some(moved) = world.workloads.set_published(node, key.clone(), published) else {
         return Effects::default();
     };
     if node == world.local.id() {

@@ -19,8 +19,8 @@ use crate::policy::inputs::PolicyInputs;
 /// Identifies an endpoint that policies can select.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum EndpointId {
-    /// A pod's interface on a node. The key is in an `Arc` because the ID is stored in several indexes.
-    Pod(NodeId, Arc<AttachmentKey>),
+    /// A pod's interface on a node.
+    Pod(NodeId, AttachmentKey),
     /// A host endpoint, by name.
     Host(Name),
     /// An assumed pod in a preview, by its address.
@@ -29,7 +29,7 @@ pub(crate) enum EndpointId {
 
 impl EndpointId {
     pub(crate) fn pod(node: NodeId, key: &AttachmentKey) -> EndpointId {
-        EndpointId::Pod(node, Arc::new(key.clone()))
+        EndpointId::Pod(node, key.clone())
     }
 }
 

@@ -356,7 +356,7 @@ impl PolicyState {
         for id in &changes.endpoints {
             match id {
                 EndpointId::Pod(node, key) if *node == self.local => {
-                    scopes.insert(Scope::Endpoint((**key).clone()));
+                    scopes.insert(Scope::Endpoint(key.clone()));
                 }
                 // A policy on one link can require explicit "no policy" rows for the other links.
                 EndpointId::Host(name) if self.hosts.is_local(name) => scopes.extend(self.hosts.scopes()),

@@ -309,10 +309,9 @@ impl Workloads {
         node: NodeId,
         key: AttachmentKey,
         mut published: Option<PublishedEndpoint>,
-        networks: &Networks,
     ) -> Option<MovedClaims> {
         if let Some(published) = &mut published {
-            self.intern(published, networks);
+            self.intern(published);
         }
         let endpoints = self.published.entry(node).or_default();
         if let Some(names) = &mut self.names {
@@ -329,12 +328,14 @@ impl Workloads {
     }
 
     /// Shares labels, ports and names with other entries. A large cluster has many pods, but few distinct values of these.
-    fn intern(&mut self, published: &mut PublishedEndpoint, networks: &Networks) {
+    fn intern(&mut self, published: &mut PublishedEndpoint) {
         let PublishedEndpoint { pod, network, service_account, labels, ports, .. } = published;
         self.labels.intern(labels);
         self.ports.intern(ports);
-        if let Some(known) = networks.get(network) {
-            *network = known.name.clone();
+        // Pods can arrive before their network, so take the name from another pod.
+        let other = self.published.values().flat_map(BTreeMap::values).next();
+        if let Some(other) = other.filter(|other| other.network == *network) {
+            *network = other.network.clone();
         }
         let Some(account) = service_account else { return };
         let name = ServiceAccountName { namespace: pod.namespace.clone(), name: account.clone() };

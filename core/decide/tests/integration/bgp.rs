@@ -18,7 +18,7 @@ fn node(number: u8) -> Node {
         public_addresses: Vec::new(),
         nat: Vec::new(),
         mtu: 1500.try_into().unwrap(),
-        labels: BTreeMap::from([("rack".into(), format!("r{}", number.div_ceil(2)))]),
+        labels: BTreeMap::from([("rack".into(), format!("r{}", number.div_ceil(2)))]).into(),
         sleeve: None,
         unreachable: None,
         knows: 0,
@@ -59,7 +59,7 @@ fn world_of(preset: &str, number: u8, objects: &[String]) -> World {
     );
     let block = Update::Block("default".parse().unwrap(), "10.244.0.0/26".parse().unwrap(), Some(own.id));
     let mut updates =
-        vec![Update::Uplink(Ok(uplink)), Update::OwnLabels(own.labels), update(&network), block];
+        vec![Update::Uplink(Ok(uplink)), Update::OwnLabels(own.labels.to_map()), update(&network), block];
     updates.extend([1, 2, 3, 4].map(node).map(|node| Update::Node(node.id, Some(node))));
     updates.push(Update::InSync);
     updates.extend(objects.iter().map(|text| update(text)));

@@ -52,7 +52,7 @@ pub(crate) fn node(n: u8, families: &[u8]) -> Node {
         public_addresses: Vec::new(),
         nat: Vec::new(),
         mtu: Mtu::try_from(1500).unwrap(),
-        labels: BTreeMap::new(),
+        labels: BTreeMap::new().into(),
         sleeve: Some(sleeve(n.is_multiple_of(2))),
         unreachable: n.is_multiple_of(2).then(|| if n == 4 { vec![id(2)] } else { Vec::new() }),
         knows: u32::from(n.is_multiple_of(2)),

@@ -26,7 +26,7 @@ fn node(number: u8, address: &str) -> Node {
         public_addresses: Vec::new(),
         nat: Vec::new(),
         mtu: 1500.try_into().unwrap(),
-        labels: BTreeMap::new(),
+        labels: BTreeMap::new().into(),
         sleeve: None,
         unreachable: None,
         knows: 0,

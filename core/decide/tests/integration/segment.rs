@@ -36,7 +36,7 @@ fn node(n: u8) -> Node {
         public_addresses: Vec::new(),
         nat: Vec::new(),
         mtu: 1500.try_into().unwrap(),
-        labels: BTreeMap::new(),
+        labels: BTreeMap::new().into(),
         sleeve: Some(SLEEVE),
         unreachable: Some(Vec::new()),
         knows: 0,

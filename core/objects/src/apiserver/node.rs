@@ -124,7 +124,7 @@ mod tests {
                 public_addresses: Vec::new(),
                 nat: Vec::new(),
                 mtu: Mtu::ETHERNET,
-                labels: written.labels().clone(),
+                labels: written.labels().clone().into(),
                 sleeve: None,
                 unreachable: None,
                 knows: tartan_model::KNOWN_KINDS,

@@ -188,7 +188,7 @@ mod tests {
         let closed = fail_closed_policy(&policy).unwrap();
         assert_eq!(closed.metadata.full_name(), "shop/web");
         assert_eq!((closed.spec.policy_types, closed.spec.ingress.len()), (vec![Direction::Ingress], 0));
-        assert_eq!(closed.spec.pod_selector.match_labels.len(), 1);
+        assert_eq!(closed.spec.pod_selector.match_labels.iter().count(), 1);
         let spec = json!({"podSelector": {"matchFuture": 1}, "policyTypes": ["Sideways"]});
         let closed = fail_closed_policy(&json!({"metadata": metadata("web"), "spec": spec})).unwrap();
         assert_eq!(closed.spec.policy_types, [Direction::Ingress, Direction::Egress]);

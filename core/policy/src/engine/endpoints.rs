@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use hashbrown::hash_map::Entry;
 use tartan_model::Cidr;
 
 use super::{Changes, EndpointEntry, Engine, IdentityId, Key, PeerSetId, labels};
@@ -21,7 +20,7 @@ impl<K: Key> Engine<K> {
         }
         let mut changes = Changes { endpoints: BTreeSet::from([key.clone()]), ..Changes::none() };
         let mut port_names_changed = false;
-        let slot = self.slots.get(key).copied();
+        let slot = self.slots.find(key, &self.endpoints);
         let mut touched = BTreeSet::new();
         let same_ports = before.map(|old| &old.ports) == endpoint.as_ref().map(|new| &new.ports);
         let was_host = before.is_some_and(Endpoint::is_host);
@@ -46,7 +45,7 @@ impl<K: Key> Engine<K> {
         } else if let Some(slot) = slot {
             self.index.set_labels(slot, None);
             self.dirty.remove(&slot);
-            self.slots.remove(key);
+            self.slots.remove(key, slot);
             self.endpoints.release(slot);
         }
         changes.peer_set_entries.extend(touched);
@@ -103,14 +102,14 @@ impl<K: Key> Engine<K> {
     pub(super) fn pods_within(&self, ranges: &AddressRanges) -> BTreeSet<Slot> {
         let limit = self.by_address.len();
         let addresses: Vec<IpAddr> = ranges.addresses().take(limit.saturating_add(1)).collect();
-        let found: Vec<&Vec<Slot>> = if addresses.len() <= limit {
-            addresses.iter().filter_map(|address| self.by_address.get(address)).collect()
+        let found: Vec<Slot> = if addresses.len() <= limit {
+            addresses.into_iter().flat_map(|address| self.slots_at(address)).collect()
         } else {
-            let within = self.by_address.iter().filter(|(address, _)| ranges.contains(**address));
-            within.map(|(_, slots)| slots).collect()
+            let within = self.by_address.iter().filter(|(address, _)| ranges.contains(*address));
+            within.map(|(_, slot)| *slot).collect()
         };
         let is_pod = |slot: &Slot| self.endpoints.get(*slot).is_some_and(|entry| !entry.endpoint.is_host());
-        found.into_iter().flatten().copied().filter(is_pod).collect()
+        found.into_iter().filter(is_pod).collect()
     }
 
     /// Returns true if the endpoint matches a selector in any [`Rule::own`](crate::form::Rule::own) condition. Such a
@@ -129,8 +128,8 @@ impl<K: Key> Engine<K> {
     /// Returns the peer set entries affected by this endpoint and by any other that shares an address with it. The
     /// verdict for an address depends on all endpoints that claim the address.
     fn affected_entries_at(&self, slot: Slot) -> BTreeSet<(PeerSetId, IpAddr)> {
-        let others = self.addresses(slot).into_iter().filter_map(|address| self.by_address.get(&address));
-        let all: BTreeSet<Slot> = others.flatten().copied().chain([slot]).collect();
+        let others = self.addresses(slot).into_iter().flat_map(|address| self.slots_at(address));
+        let all: BTreeSet<Slot> = others.chain([slot]).collect();
         all.into_iter().flat_map(|slot| self.affected_entries(slot)).collect()
     }
 
@@ -176,12 +175,7 @@ impl<K: Key> Engine<K> {
             *number += 1;
             port_names_changed |= *number == 1;
         }
-        for address in endpoint.addresses.iter() {
-            let slots = self.by_address.entry(*address).or_insert_with(|| Vec::with_capacity(1));
-            if let Err(at) = slots.binary_search(&slot) {
-                slots.insert(at, slot);
-            }
-        }
+        self.by_address.extend(endpoint.addresses.iter().map(|address| (*address, slot)));
         if let Some(namespace) = &endpoint.namespace {
             self.by_namespace.entry(namespace.clone()).or_default().insert(slot);
         }
@@ -190,8 +184,8 @@ impl<K: Key> Engine<K> {
         } else if endpoint.local {
             self.local.insert(slot);
         }
-        self.slots.insert(key.clone(), slot);
         self.endpoints.put(slot, EndpointEntry { key: key.clone(), endpoint, identities: [None, None] });
+        self.slots.insert(slot, &self.endpoints);
         port_names_changed
     }
 
@@ -215,14 +209,7 @@ impl<K: Key> Engine<K> {
             }
         }
         for address in addresses.iter().copied() {
-            if let Entry::Occupied(mut slots) = self.by_address.entry(address) {
-                if let Ok(at) = slots.get().binary_search(&slot) {
-                    slots.get_mut().remove(at);
-                }
-                if slots.get().is_empty() {
-                    slots.remove();
-                }
-            }
+            self.by_address.remove(&(address, slot));
         }
         let mut port_names_changed = false;
         for port in ports.iter() {

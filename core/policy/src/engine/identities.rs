@@ -144,7 +144,7 @@ impl<K: Key> Engine<K> {
         }
         let ids = selectors.iter().filter_map(|id| self.policies_by_selector.get(*id)).flatten();
         let ids = ids.filter(|id| self.own_conditions.policies.contains(*id));
-        let policies = ids.filter_map(|id| self.policies.get(id));
+        let policies = ids.filter_map(|id| self.policies.get(id)).map(Box::as_ref);
         let rules = policies.filter_map(|policy| policy.rules(direction)).flatten();
         let mut rules = rules.filter(|rule| rule.own.is_some()).peekable();
         if rules.peek().is_none() {

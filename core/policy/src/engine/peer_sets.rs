@@ -11,6 +11,7 @@ use crate::definition::PeerSetDefinition;
 use crate::index::{SelectorId, Slot};
 use crate::network_sets::SetChange;
 use crate::peer_set::{CompiledPeerSet, NonPodVerdicts, VerdictPlan};
+use crate::ranges::AddressRanges;
 use crate::slab::Slab;
 use crate::stable_id;
 
@@ -64,6 +65,7 @@ impl<K: Key> Engine<K> {
     /// Sets the ranges from which pods get their addresses. They never affect a verdict, but save entries: in the
     /// policies of remote pods, the verdict for the first address of a family's first range is the default.
     pub(crate) fn set_pod_ranges(&mut self, ranges: &[Cidr]) -> Changes<K> {
+        self.sets.set_pod_ranges(AddressRanges::of(ranges.iter().copied()));
         let first_of = |family| ranges.iter().find(|range| range.family() == family).map(Cidr::first);
         let typical: Vec<IpAddr> = Family::ALL.into_iter().filter_map(first_of).collect();
         let mut changes = Changes::none();
@@ -193,7 +195,7 @@ impl<K: Key> Engine<K> {
         peer_set.non_pod = self.acquire_non_pod_verdicts(&peer_set, changes);
         let slots = self.entry_candidates(&peer_set);
         self.mark_entries_changed(id, slots, changes);
-        self.peer_sets.insert(id, peer_set);
+        self.peer_sets.insert(id, Box::new(peer_set));
         changes.peer_sets.insert(id);
         id
     }

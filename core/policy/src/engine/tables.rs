@@ -19,14 +19,18 @@ impl<K: Key> Engine<K> {
     /// Returns a pod's identity for each direction. Both are `None` for a host endpoint. A pod on another node has an
     /// egress identity only if it is in the shared Ethernet segment.
     pub fn identities_of(&self, key: &K) -> [Option<IdentityId>; 2] {
-        let entry = self.slots.get(key).and_then(|slot| self.endpoints.get(*slot));
+        let entry = self.slots.find(key, &self.endpoints).and_then(|slot| self.endpoints.get(slot));
         entry.map_or([None, None], |entry| entry.identities)
     }
 
     /// Returns the identities of one of this node's host endpoints. Stages without policies are omitted, except for
     /// [`Stage::Local`].
     pub fn host_identities(&self, key: &K) -> &[HostIdentity] {
-        self.slots.get(key).and_then(|slot| self.hosts.get(slot)).map(Vec::as_slice).unwrap_or_default()
+        self.slots
+            .find(key, &self.endpoints)
+            .and_then(|slot| self.hosts.get(&slot))
+            .map(Vec::as_slice)
+            .unwrap_or_default()
     }
 
     /// Returns the identity for each direction of the pod that has this address on another node.
@@ -34,8 +38,7 @@ impl<K: Key> Engine<K> {
     /// If two such pods claim the address, the lower ID is returned. That is safe because the pod's own node evaluates
     /// the traffic again.
     pub fn remote_identities(&self, address: IpAddr) -> [Option<IdentityId>; 2] {
-        let slots = self.by_address.get(&address).into_iter().flatten();
-        let entries = slots.filter_map(|slot| self.endpoints.get(*slot));
+        let entries = self.slots_at(address).filter_map(|slot| self.endpoints.get(slot));
         let pods = entries.filter(|entry| !entry.endpoint.is_host());
         if pods.clone().any(|entry| entry.endpoint.local) {
             return [None, None];
@@ -74,12 +77,15 @@ impl<K: Key> Engine<K> {
     }
 
     pub fn endpoint(&self, key: &K) -> Option<&Endpoint> {
-        self.slots.get(key).and_then(|slot| self.endpoints.get(*slot)).map(|entry| &entry.endpoint)
+        self.slots
+            .find(key, &self.endpoints)
+            .and_then(|slot| self.endpoints.get(slot))
+            .map(|entry| &entry.endpoint)
     }
 
     /// Returns the endpoint with this key, and its index in the endpoint slab.
     pub(crate) fn with_slot(&self, key: &K) -> Option<(Slot, &Endpoint)> {
-        let slot = *self.slots.get(key)?;
+        let slot = self.slots.find(key, &self.endpoints)?;
         Some((slot, &self.endpoints.get(slot)?.endpoint))
     }
 
@@ -149,7 +155,7 @@ impl<K: Key> Engine<K> {
         let endpoints = self.endpoints.iter().map(|(_, entry)| &entry.endpoint);
         let remote = endpoints.filter(|endpoint| !endpoint.local && !endpoint.is_host());
         Changes {
-            endpoints: self.slots.keys().cloned().collect(),
+            endpoints: self.endpoints.iter().map(|(_, entry)| entry.key.clone()).collect(),
             remote_pods: remote.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect(),
             identities: self.identities.keys().copied().collect(),
             peer_sets: self.peer_sets.keys().copied().collect(),
@@ -170,7 +176,7 @@ impl<K: Key> Engine<K> {
 
     /// Returns all enforced policies, sorted by ID.
     pub(crate) fn enforced_policies(&self) -> impl Iterator<Item = &Policy> {
-        self.policies.values()
+        self.policies.values().map(Box::as_ref)
     }
 
     /// Returns all Calico profiles, each represented as a policy.
@@ -182,15 +188,20 @@ impl<K: Key> Engine<K> {
     pub(crate) fn policies_of(&self, slot: Slot, direction: Direction, stage: Stage) -> Vec<&Policy> {
         let ids = self.index.matched_by(slot).filter_map(|id| self.policies_by_selector.get(id)).flatten();
         let applies = |policy: &&Policy| policy.stages.contains(&stage) && policy.rules(direction).is_some();
-        let mut policies: Vec<&Policy> = ids.filter_map(|id| self.policies.get(id)).filter(applies).collect();
+        let mut policies: Vec<&Policy> =
+            ids.filter_map(|id| self.policies.get(id)).map(Box::as_ref).filter(applies).collect();
         policies.sort_by(|a, b| a.cmp_position(b));
         policies
     }
 
     /// Returns the endpoints that have this address.
     pub(crate) fn endpoints_at(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &Endpoint)> {
-        let slots = self.by_address.get(&address).into_iter().flatten();
-        slots.filter_map(|slot| Some((*slot, &self.endpoints.get(*slot)?.endpoint)))
+        self.slots_at(address).filter_map(|slot| Some((slot, &self.endpoints.get(slot)?.endpoint)))
+    }
+
+    pub(super) fn slots_at(&self, address: IpAddr) -> impl Iterator<Item = Slot> + Clone {
+        let from_address = self.by_address.range((address, 0)..);
+        from_address.take_while(move |(other, _)| *other == address).map(|(_, slot)| *slot)
     }
 
     /// Returns the possible owners of an address: one [`Occupant`] for each pod that claims it, or a single one without

@@ -273,7 +273,7 @@ fn exceeding_the_size_limit_denies_everything() {
 fn shared_address_is_allowed_only_if_both_pods_are() {
     let selector = |app: &str| {
         let labels = [("app".to_owned(), app.to_owned())].into();
-        LabelSelector { match_labels: valid_labels(&labels), match_expressions: Vec::new() }
+        LabelSelector { match_labels: valid_labels(&labels).into(), match_expressions: Vec::new() }
     };
     let friends = Peer::Pods { namespaces: None, pods: Some(selector("friend")) };
     let rule = IngressRule { from: Parts(vec![friends]), ports: Parts::default() };

@@ -93,7 +93,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
         public_addresses: Vec::new(),
         nat: Vec::new(),
         mtu: Mtu::ETHERNET,
-        labels: owner.labels().clone(),
+        labels: owner.labels().clone().into(),
         sleeve: None,
         unreachable: None,
         knows: KNOWN_KINDS,

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use tartan_model::{Cidr, Family};
-use tartan_objects::label::{LabelKey, LabelSelector, LabelValue, Operator, Requirement};
+use tartan_objects::label::{LabelKey, LabelSelector, LabelValue, Labels, Operator, Requirement};
 use tartan_objects::policy::{
     Direction, EgressRule, IngressRule, IpBlock, Parts, Peer, PolicyPort, PolicySpec, Ports,
 };
@@ -46,8 +46,8 @@ fn ports(dice: &mut Dice) -> Parts<PolicyPort> {
 
 /// Generates a selector with at most two conditions, so that it matches often enough.
 pub(super) fn selector(dice: &mut Dice) -> LabelSelector {
-    let match_labels = dice.some(2, |dice| (key(dice), value(dice))).into_iter().collect();
-    LabelSelector { match_labels, match_expressions: dice.some(2, requirement) }
+    let labels: Labels = dice.some(2, |dice| (key(dice), value(dice))).into_iter().collect();
+    LabelSelector { match_labels: labels.into(), match_expressions: dice.some(2, requirement) }
 }
 
 fn requirement(dice: &mut Dice) -> Requirement {

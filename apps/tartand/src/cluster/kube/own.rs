@@ -118,7 +118,9 @@ impl OwnObjects {
         };
         // At startup the agent may not have processed its Node yet. Add the Node's labels here, or other nodes'
         // selectors would briefly stop matching this node.
-        node.labels.extend(owner.labels().clone());
+        let mut labels = node.labels.to_map();
+        labels.extend(owner.labels().clone());
+        node.labels = labels.into();
         let pod_cidrs = self.pod_cidrs.iter().copied().collect();
         let spec = NodeStateSpec { node, pod_cidrs, bgp: owner.bgp() };
         let wanted = NodeState::new(&owner.metadata, spec);

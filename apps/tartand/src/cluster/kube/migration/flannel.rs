@@ -95,7 +95,7 @@ mod tests {
             public_addresses: Vec::new(),
             nat: Vec::new(),
             mtu: Mtu::ETHERNET,
-            labels: BTreeMap::new(),
+            labels: BTreeMap::new().into(),
             sleeve: None,
             unreachable: None,
             knows: KNOWN_KINDS,

@@ -26,7 +26,7 @@ impl Peer {
             public_addresses: Vec::new(),
             nat: Vec::new(),
             mtu: Mtu::ETHERNET,
-            labels: node.labels().clone(),
+            labels: node.labels().clone().into(),
             sleeve: None,
             unreachable: None,
             // List all object kinds as known, or the node would count as an old agent.

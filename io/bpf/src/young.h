@@ -20,11 +20,17 @@ noinline int is_young(const struct packet *packet, int counts)
 	struct place place;
 	if (tuple->protocol != TCP || may_be_adopted(tuple))
 		return 0;
-	if (packet->control)
+	if (packet->control && !(counts && packet->control & SYN))
 		return 1;
 	if (!locate(tuple, &place))
 		return 0;
 	__u32 slot = find_slot(&place);
+	if (packet->control) {
+		// The segments of earlier connections with the same ports do not count.
+		if (slot != NO_SLOT)
+			hint_of(&place, slot)->packets = 0;
+		return 1;
+	}
 	__u32 packets = slot == NO_SLOT ? 0 : hint_of(&place, slot)->packets;
 	if (packets >= MIN_SEGMENTS - 1)
 		return 0;

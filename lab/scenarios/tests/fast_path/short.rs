@@ -157,6 +157,14 @@ fn short_connections_skip_the_vxlan_device() {
 }
 
 #[test]
+fn connections_that_reuse_ports_stay_short() {
+    let bed = Testbed::new(CANAL);
+    bed.a.run("echo 40000 40003 >/proc/sys/net/ipv4/ip_local_port_range");
+    Client::new(&bed, Family::Ipv4).assert_cached();
+    assert_eq!(bed.status(&bed.n1)["hits"], 0);
+}
+
+#[test]
 fn the_firewall_sees_every_packet_of_a_short_connection() {
     let bed = Testbed::new(CANAL);
     let rules = "chain c { type filter hook forward priority 5; meta l4proto tcp counter; }";

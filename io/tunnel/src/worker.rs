@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
@@ -68,6 +69,14 @@ pub(crate) fn buffers() -> (Vec<u8>, Vec<Vec<u8>>) {
 impl Worker {
     pub(crate) fn run(mut self) {
         loop {
+            // Polling before each batch takes fewer system calls than reading every descriptor until it is empty.
+            let ready = match self.wait() {
+                Ok(ready) => ready,
+                Err(error) => {
+                    warn!("the userspace tunnel (sleeve) stopped: cannot poll for packets: {error}");
+                    return;
+                }
+            };
             while let Some(command) = self.inbox.take() {
                 match command {
                     Command::Set(peers, _in_use) => self.engine.set_peers(&peers, now()),
@@ -78,16 +87,13 @@ impl Worker {
                 }
             }
             let now = now();
-            let is_busy = self.read_devices(now) | self.read_sockets(now);
+            self.read_devices(&ready, now);
+            self.read_sockets(&ready, now);
             if self.engine.deadline().is_some_and(|at| at <= now) {
                 self.engine.tick(now);
             }
             self.flush(now);
             self.engine.take_events().into_iter().for_each(|event| (self.report)(event));
-            if !is_busy && let Err(error) = self.sleep() {
-                warn!("the userspace tunnel (sleeve) stopped: cannot poll for packets: {error}");
-                return;
-            }
         }
     }
 
@@ -97,23 +103,21 @@ impl Worker {
         self.frames = before.or_else(|| is_used.then(open));
     }
 
-    /// Reads waiting packets from the devices, and sends them to peers. Returns true if there were any.
-    fn read_devices(&mut self, now: Moment) -> bool {
+    /// Reads waiting packets from the devices, and sends them to peers.
+    fn read_devices(&mut self, ready: &[RawFd], now: Moment) {
         let Worker { engine, packets, frames, sockets, packet, .. } = self;
         let mut wire = |datagrams: &Datagrams<'_>| transmit(sockets, datagrams);
-        let of_ip = read(packets, packet, now, |packet| engine.send(packet, now, &mut wire));
-        let of_ethernet = frames.as_mut().is_some_and(|frames| {
-            read(frames, packet, now, |frame| engine.send_frame(frame, now, &mut wire))
-        });
+        read(packets, ready, packet, now, |packet| engine.send(packet, now, &mut wire));
+        if let Some(frames) = frames {
+            read(frames, ready, packet, now, |frame| engine.send_frame(frame, now, &mut wire));
+        }
         self.flush(now);
-        of_ip || of_ethernet
     }
 
-    /// Receives datagrams from peers, and writes their packets to the devices. Returns true if any datagram arrived.
-    fn read_sockets(&mut self, now: Moment) -> bool {
+    /// Receives datagrams from peers, and writes their packets to the devices.
+    fn read_sockets(&mut self, ready: &[RawFd], now: Moment) {
         let Worker { engine, packets, frames, sockets, buffers, .. } = self;
-        let mut is_busy = false;
-        for socket in sockets {
+        for socket in sockets.iter().filter(|socket| ready.contains(&socket.fd().as_raw_fd())) {
             let mut metas = [RecvMeta::default(); BUFFERS];
             let mut slices: Vec<IoSliceMut<'_>> =
                 buffers.iter_mut().map(|buffer| IoSliceMut::new(buffer)).collect();
@@ -130,9 +134,7 @@ impl Worker {
                     }
                 });
             }
-            is_busy |= count > 0;
         }
-        is_busy
     }
 
     fn flush(&mut self, now: Moment) {
@@ -140,8 +142,8 @@ impl Worker {
         engine.flush(now, &mut |datagrams| transmit(sockets, datagrams));
     }
 
-    /// Waits for a packet, a datagram, a command or the next deadline.
-    fn sleep(&self) -> io::Result<()> {
+    /// Waits for a packet, a datagram, a command or the next deadline. Returns the descriptors that are ready.
+    fn wait(&self) -> io::Result<Vec<RawFd>> {
         let devices = || [&self.packets].into_iter().chain(&self.frames);
         let sockets = self.sockets.iter().map(DatagramSocket::fd);
         let mut descriptors: Vec<PollFd<'_>> = devices()
@@ -150,12 +152,18 @@ impl Worker {
             .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
             .collect();
         let deadline = self.engine.deadline().into_iter().chain(devices().filter_map(Port::deadline)).min();
-        self.inbox.wait(&mut descriptors, deadline.map(|at| at.saturating_sub(now())))
+        self.inbox.wait(&mut descriptors, deadline.map(|at| at.saturating_sub(now())))?;
+        let ready = descriptors.iter().filter(|descriptor| descriptor.any() != Some(false));
+        Ok(ready.map(|descriptor| descriptor.as_fd().as_raw_fd()).collect())
     }
 }
 
-/// Reads up to `BATCH` packets from a device, and passes each to `send`. Returns true if there were any.
-fn read(port: &mut Port, buffer: &mut [u8], now: Moment, mut send: impl FnMut(&[u8])) -> bool {
+/// Reads up to `BATCH` packets from a device, and passes each to `send`.
+fn read(port: &mut Port, ready: &[RawFd], buffer: &mut [u8], now: Moment, mut send: impl FnMut(&[u8])) {
+    // Reading also reopens a closed device.
+    if port.fd().is_some_and(|fd| !ready.contains(&fd.as_raw_fd())) {
+        return;
+    }
     let mut count = 0;
     while count < BATCH
         && let Some(packet) = port.read(buffer, now)
@@ -163,7 +171,6 @@ fn read(port: &mut Port, buffer: &mut [u8], now: Moment, mut send: impl FnMut(&[
         send(packet);
         count += 1;
     }
-    count > 0
 }
 
 /// Sends datagrams through the socket of their address family, or drops them if there is no such socket. Returns false if they

@@ -88,11 +88,12 @@ pub(crate) struct Filter {
 
 impl Filter {
     fn open() -> Result<Filter, KernelError> {
-        // Subscribe to notifications first, so that no change is missed.
-        let listener = nft::Listener::open()?;
+        let policy = nft::Policy::open()?;
+        // Subscribe to notifications before anything is read, so that no change is missed.
+        let listener = nft::Listener::open(policy.writer.nft.port_id())?;
         Ok(Filter {
             ruleset: nft::Ruleset::open()?,
-            policy: nft::Policy::open()?,
+            policy,
             listener,
             foreign: None,
             foreign_nat: None,
@@ -103,7 +104,7 @@ impl Filter {
 
     /// Returns the nftables changes reported since the last call.
     fn drain_notifications(&mut self, fast_path: &mut FastPath) -> nft::Changes {
-        let changes = self.listener.drain(&self.ruleset.tables, self.policy.writer.nft.port_id());
+        let changes = self.listener.drain(&self.ruleset.tables);
         if changes.foreign {
             (self.foreign, self.foreign_nat) = (None, None);
         }

@@ -12,9 +12,8 @@ use super::socket::{self, table_of};
 use super::tables::Tables;
 use super::uapi::*;
 use super::{docker, foreign, policy};
-use crate::KernelError;
-use crate::buffers;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages};
+use crate::{KernelError, buffers, sys};
 
 /// Size of the receive buffer, in which notifications wait until they are read.
 const RECEIVE_BUFFER_SIZE: usize = 4 << 20;
@@ -47,8 +46,11 @@ pub(crate) struct Changes {
 }
 
 impl Listener {
-    pub(crate) fn open() -> Result<Listener, KernelError> {
+    /// Subscribes to all changes except those from the netlink port ID `policy_port`. The policy table's writer reports its
+    /// changes itself, and their notifications could overflow the buffer.
+    pub(crate) fn open(policy_port: u32) -> Result<Listener, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
+        sys::attach_filter(socket.as_fd(), &filter_without(policy_port)).map_err(KernelError::Socket)?;
         buffers::set_receive_buffer(&socket, RECEIVE_BUFFER_SIZE)
             .map_err(|e| KernelError::Socket(e.into()))?;
         socket.add_membership(NFNLGRP_NFTABLES).map_err(KernelError::Socket)?;
@@ -56,14 +58,14 @@ impl Listener {
     }
 
     /// Reads all pending notifications. Changes to tables, chains, rules and sets are not reported as stale if they
-    /// came from the socket of `tables`, or from the policy table's, which has the netlink port ID `policy_port`.
-    pub(crate) fn drain(&mut self, tables: &Tables, policy_port: u32) -> Changes {
-        let ports = (tables.writer.nft.port_id(), policy_port);
+    /// came from the socket of `tables`.
+    pub(crate) fn drain(&mut self, tables: &Tables) -> Changes {
         let mut changes = Changes::default();
         loop {
             match rtnl::receive(&self.socket, &mut self.buffer, libc::MSG_DONTWAIT) {
-                Ok(()) => Messages(&self.buffer)
-                    .for_each(|message| handle_message(&message, tables, ports, &mut changes)),
+                Ok(()) => {
+                    Messages(&self.buffer).for_each(|message| handle_message(&message, tables, &mut changes))
+                }
                 Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return changes,
                 Err(error) => {
                     (changes.stale, changes.policy_stale, changes.foreign) = (true, true, true);
@@ -84,16 +86,28 @@ impl AsFd for Listener {
     }
 }
 
-fn handle_message(
-    message: &rtnl::Message<'_>,
-    tables: &Tables,
-    (ruleset_port, policy_port): (u32, u32),
-    changes: &mut Changes,
-) {
+/// Builds a classic BPF filter that drops the datagrams of one netlink port ID. The first message of a datagram decides, because
+/// all of them belong to one transaction (`nft_commit_notify`, net/netfilter/nf_tables_api.c).
+fn filter_without(port: u32) -> [libc::sock_filter; 4] {
+    const LD_ABS: u16 = 0x20;
+    const JEQ: u16 = 0x15;
+    const RET: u16 = 0x06;
+    const PORT_OFFSET: u32 = std::mem::offset_of!(libc::nlmsghdr, nlmsg_pid) as u32;
+    let instruction = |code, jt, jf, k| libc::sock_filter { code, jt, jf, k };
+    [
+        instruction(LD_ABS, 0, 0, PORT_OFFSET),
+        // Filters load words in network byte order.
+        instruction(JEQ, 0, 1, port.to_be()),
+        instruction(RET, 0, 0, 0),
+        instruction(RET, 0, 0, u32::MAX),
+    ]
+}
+
+fn handle_message(message: &rtnl::Message<'_>, tables: &Tables, changes: &mut Changes) {
+    let ruleset_port = tables.writer.nft.port_id();
     let is_element =
         matches!(socket::kind_of(message), Some(NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM | NFT_MSG_NEWGEN));
-    changes.concerns_any_flow |=
-        !(message.port() == policy_port || is_element && message.port() == ruleset_port);
+    changes.concerns_any_flow |= !(is_element && message.port() == ruleset_port);
     changes.foreign |= is_foreign(message);
     changes.foreign_contents |= socket::kind_of(message) != Some(NFT_MSG_NEWGEN)
         && !socket::body(message).and_then(table_of).is_some_and(foreign::is_own_table);
@@ -102,7 +116,7 @@ fn handle_message(
         return;
     };
     if kind != NFT_MSG_NEWGEN && family == TableFamily::Inet && policy::is_policy_table(body) {
-        changes.policy_stale |= message.port() != policy_port;
+        changes.policy_stale = true;
     }
     if kind == NFT_MSG_NEWGEN || !is_in_ruleset(body) || table_of(body) == Some(eviction::TABLE_NAME) {
         return;

@@ -26,6 +26,7 @@ const MAX_DUMP_ATTEMPTS: usize = 20;
 #[derive(Debug)]
 pub struct Nftables {
     socket: Socket,
+    port_id: u32,
     sequence: u32,
     buffer: Vec<u8>,
 }
@@ -76,13 +77,15 @@ impl Nftables {
         buffers::set_send_buffer(&socket, SEND_BUFFER_SIZE).map_err(failed)?;
         buffers::set_receive_buffer(&socket, RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
-        Ok(Nftables { socket, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
+        let mut address = netlink_sys::SocketAddr::new(0, 0);
+        socket.get_address(&mut address).map_err(KernelError::Socket)?;
+        let port_id = address.port_number();
+        Ok(Nftables { socket, port_id, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
     /// Returns the socket's netlink port ID. Notifications about changes made through this socket carry that ID.
     pub(crate) fn port_id(&self) -> u32 {
-        let mut address = netlink_sys::SocketAddr::new(0, 0);
-        self.socket.get_address(&mut address).map_or(0, |()| address.port_number())
+        self.port_id
     }
 
     /// Commits a batch as one transaction.

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use tartan_api::flows::Party;
 use tartan_lookups::{ClientSettings, Lifetime, Lookup, LookupSource};
-use tartan_model::{Cidr, DomainName, Endpoint, NAME_SERVERS, NameSet, PodName};
+use tartan_model::{DomainName, Endpoint, NAME_SERVERS, NameSet, NetworkName, PodName};
 use tartan_objects::network::{LOOKUP_GRACE_SECONDS, Network};
 use tartan_policy::explain::Flow;
 
 use crate::policy::endpoints::EndpointId;
-use crate::{Phase, World, addresses};
+use crate::{Phase, Scope, World, addresses};
 
 /// The addresses of Kubernetes' NodeLocal DNSCache: the usual one, and Kubespray's.
 const NODE_LOCAL_CACHES: [Ipv4Addr; 2] = [Ipv4Addr::new(169, 254, 20, 10), Ipv4Addr::new(169, 254, 25, 10)];
@@ -49,28 +49,67 @@ pub(crate) enum Age {
 
 /// Returns the settings for each address of this node's pods.
 pub fn lookup_clients(world: &World) -> BTreeMap<IpAddr, ClientSettings> {
-    let pools: Arc<[Cidr]> = world.networks.iter().flat_map(Network::ranges).collect();
-    // A new pod may look up a name as soon as its interface is up.
-    let endpoints =
-        || world.workloads.endpoints().filter(|it| it.phase != Phase::Leaving).map(|it| &it.endpoint);
+    clients_of(world, &Vec::from_iter(clients(world)))
+}
+
+/// Returns the settings of the pods that are being added. Returns `None` if another pod or a rule has changed, which needs
+/// [`lookup_clients`]. So does a change of [`lookup_defaults`].
+pub fn changed_lookup_clients(
+    world: &World,
+    dirty: &BTreeSet<Scope>,
+) -> Option<BTreeMap<IpAddr, ClientSettings>> {
+    let mut namespaces = BTreeSet::new();
+    for scope in dirty {
+        match scope {
+            Scope::PeerSet(_) => return None,
+            Scope::Endpoint(key) => {
+                let attached = world.workloads.endpoint(key).filter(|it| it.phase == Phase::Adding)?;
+                namespaces.insert(&attached.endpoint.netns.path);
+            }
+            _ => {}
+        }
+    }
+    let changed = clients(world).filter(|endpoint| namespaces.contains(&endpoint.netns.path));
+    Some(clients_of(world, &Vec::from_iter(changed)))
+}
+
+/// Returns the settings that the pods of each network share.
+pub fn lookup_defaults(world: &World) -> BTreeMap<NetworkName, ClientSettings> {
+    world.networks.iter().map(|network| (network.name.clone(), defaults(world, Some(network)))).collect()
+}
+
+/// Returns the interfaces whose lookups are read. A new pod may look up a name as soon as its interface is up.
+fn clients(world: &World) -> impl Iterator<Item = &Endpoint> {
+    world.workloads.endpoints().filter(|it| it.phase != Phase::Leaving).map(|it| &it.endpoint)
+}
+
+fn defaults(world: &World, network: Option<&Network>) -> ClientSettings {
+    ClientSettings {
+        trusted_resolvers: resolvers_of(world, network).into(),
+        pools: world.networks.iter().flat_map(Network::ranges).collect(),
+        lifetime: Lifetime {
+            grace_seconds: network.map_or(LOOKUP_GRACE_SECONDS, |network| network.lookup_grace_seconds),
+            renews: network.is_some_and(|network| network.lookup_renewal),
+        },
+        is_provisional: !world.local.in_sync(),
+        ..ClientSettings::default()
+    }
+}
+
+/// Returns the settings for the addresses of `endpoints`, which must include all interfaces of their pods.
+fn clients_of(world: &World, endpoints: &[&Endpoint]) -> BTreeMap<IpAddr, ClientSettings> {
     let mut by_pod: BTreeMap<(&PodName, &str), Vec<IpAddr>> = BTreeMap::new();
-    for endpoint in endpoints() {
+    for endpoint in endpoints {
         by_pod.entry((&endpoint.pod, &endpoint.netns.path)).or_default().extend(&endpoint.addresses);
     }
+    let by_network = lookup_defaults(world);
     let mut clients = BTreeMap::new();
-    for endpoint in endpoints() {
-        let network = world.networks.get(&endpoint.network);
+    for endpoint in endpoints {
         let settings = ClientSettings {
             owner: format!("{} {}", endpoint.key, endpoint.since_ms),
             addresses: by_pod.get(&(&endpoint.pod, &endpoint.netns.path)).cloned().unwrap_or_default(),
             sets: name_sets(world, endpoint),
-            trusted_resolvers: resolvers_of(world, network).into(),
-            pools: pools.clone(),
-            lifetime: Lifetime {
-                grace_seconds: network.map_or(LOOKUP_GRACE_SECONDS, |network| network.lookup_grace_seconds),
-                renews: network.is_some_and(|network| network.lookup_renewal),
-            },
-            is_provisional: !world.local.in_sync(),
+            ..by_network.get(&endpoint.network).cloned().unwrap_or_else(|| defaults(world, None))
         };
         clients.extend(endpoint.addresses.iter().map(|address| (*address, settings.clone())));
     }

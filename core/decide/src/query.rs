@@ -36,7 +36,9 @@ pub use crate::ipam::blocks::{is_only_full, pool_blocks};
 pub use crate::ipam::calico::pools_shared_with_calico;
 pub use crate::ipam::fixed::keeps_fixed_address;
 pub use crate::ipam::request::{admits, admits_pod};
-pub use crate::lookups::{local_pod_at, lookup_clients, trusted_resolvers};
+pub use crate::lookups::{
+    changed_lookup_clients, local_pod_at, lookup_clients, lookup_defaults, trusted_resolvers,
+};
 pub use crate::networks::conflict::{conflicts, pool_conflict};
 pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};
 pub use crate::paths::encryption::shared_key;

@@ -116,15 +116,14 @@ impl LookupTable {
     /// Sets the pods. An address that is gone, or has another owner, loses its lookups at once. New rules get the addresses of
     /// earlier lookups, so call this before they are in force.
     pub fn configure(&mut self, wanted: BTreeMap<IpAddr, ClientSettings>, now: u64, send: Sender<'_>) {
-        self.clients.retain(|address, client| {
-            let stays = wanted.get(address).is_some_and(|settings| settings.owner == client.settings.owner);
-            if !stays {
-                send(Message::Ignore(*address));
-                client.clear(send);
-            }
-            stays
-        });
-        for (address, settings) in wanted {
+        self.retain(|address, _| wanted.contains_key(address), send);
+        self.update(wanted, now, send);
+    }
+
+    /// Adds or changes some pods as [`LookupTable::configure`] does, and keeps the others.
+    pub fn update(&mut self, changed: BTreeMap<IpAddr, ClientSettings>, now: u64, send: Sender<'_>) {
+        self.retain(|address, old| changed.get(address).is_none_or(|new| new.owner == old.owner), send);
+        for (address, settings) in changed {
             let had_rules = self.clients.get(&address).map(Client::has_rules);
             let client =
                 self.clients.entry(address).or_insert_with(|| Client::new(address, settings.clone(), now));
@@ -135,6 +134,17 @@ impl LookupTable {
             client.configure(settings, now, send);
         }
         self.enforce_limits(send);
+    }
+
+    fn retain(&mut self, is_kept: impl Fn(&IpAddr, &ClientSettings) -> bool, send: Sender<'_>) {
+        self.clients.retain(|address, client| {
+            let stays = is_kept(address, &client.settings);
+            if !stays {
+                send(Message::Ignore(*address));
+                client.clear(send);
+            }
+            stays
+        });
     }
 
     /// Tells a new table in the kernel whose answers to hold and to copy.

@@ -6,7 +6,7 @@ mod learner;
 mod misses;
 mod saved;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,8 +16,8 @@ use tartan_dataplane::{Denial, Row, lookups};
 use tartan_decide::{LookupHandle, Scope, Update, World, query};
 use tartan_kernel::nft::TemporaryTable;
 use tartan_kernel::{Kernel, Messenger};
-use tartan_lookups::LookupTable;
-use tartan_model::Code;
+use tartan_lookups::{ClientSettings, LookupTable};
+use tartan_model::{Code, NetworkName};
 use tartan_reconcile::OutOfSync;
 use tracing::warn;
 
@@ -46,6 +46,8 @@ pub(crate) struct Lookups {
     retry_at: Option<Instant>,
     table_check_at: Option<Instant>,
     has_rules: bool,
+    /// The networks' settings when all pods were last passed to the learner. `None` if all must be passed again.
+    defaults: Option<BTreeMap<NetworkName, ClientSettings>>,
     /// The policy table that has all learned addresses.
     policy_table: u64,
     /// The version of the lookups that the flow log has seen.
@@ -110,8 +112,14 @@ impl Lookups {
         if !is_retry && !dirty.iter().any(is_relevant) {
             return;
         }
-        let mut clients = query::lookup_clients(world);
-        self.has_rules = clients.values().any(|client| !client.sets.is_empty());
+        let defaults = Some(query::lookup_defaults(world));
+        let changed =
+            if defaults == self.defaults { query::changed_lookup_clients(world, dirty) } else { None };
+        self.defaults = defaults;
+        let mut is_partial = changed.is_some();
+        let mut clients = changed.unwrap_or_else(|| query::lookup_clients(world));
+        self.has_rules =
+            is_partial && self.has_rules || clients.values().any(|client| !client.sets.is_empty());
         let Some((learner, saved)) = self.learner.clone() else { return };
         if world.local.in_sync() && self.retry_at.is_none() {
             let failure = self.capture(&learner, saved, world).err().map(|error| format!("{error:#}"));
@@ -128,6 +136,9 @@ impl Lookups {
         }
         // Without the queue, a first connection would pass or fail by chance.
         if self.failure.is_some() {
+            clients = query::lookup_clients(world);
+            is_partial = false;
+            self.defaults = None;
             for client in clients.values_mut() {
                 client.sets.clear();
             }
@@ -136,7 +147,8 @@ impl Lookups {
         state.failure = self.failure_of_rules();
         // The policy table may not exist yet. `settle` then sends the addresses again.
         let refused = state.refused;
-        state.change(|table, now, send| table.configure(clients, now, send));
+        let apply = if is_partial { LookupTable::update } else { LookupTable::configure };
+        state.change(|table, now, send| apply(table, clients, now, send));
         state.refused = refused;
     }
 

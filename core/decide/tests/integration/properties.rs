@@ -49,6 +49,23 @@ proptest! {
         }
     }
 
+    #[test]
+    fn adding_changed_lookup_clients_equals_listing_all(updates in update_sequence(40)) {
+        let mut world = world();
+        for update in updates {
+            let defaults = query::lookup_defaults(&world);
+            let mut clients = query::lookup_clients(&world);
+            let Ok(mut effects) = world.apply(update) else { continue };
+            effects.dirty.extend(world.finish_batch().dirty);
+            if let Some(changed) = query::changed_lookup_clients(&world, &effects.dirty)
+                && defaults == query::lookup_defaults(&world)
+            {
+                clients.extend(changed);
+                prop_assert_eq!(clients, query::lookup_clients(&world));
+            }
+        }
+    }
+
     /// Services cache what they derive from other parts of the World. The property above reads that cache on both sides.
     #[test]
     fn recomputing_services_changes_no_decision(updates in service_sequence(30), batch in 1usize..3) {

@@ -31,7 +31,7 @@ use crate::metrics::Metrics;
 use crate::name_status::{NameClients, NameStatus};
 use crate::node::Identity;
 use crate::pods::{PodRequest, Pods};
-use crate::poll::PollSet;
+use crate::poll::{PollSet, Wakeup};
 use crate::proxies::Proxies;
 use crate::query::{ClusterHealth, Query, View};
 use crate::reply::failure;
@@ -214,10 +214,9 @@ impl<K: NodeKernel> Agent<K> {
     pub fn run(&mut self, signals: &SignalFd, may_restart: impl Fn() -> bool) -> anyhow::Result<End> {
         let mut watchdog = Watchdog::find(Instant::now());
         loop {
-            let is_tick_due = self.sleep(signals, watchdog.as_ref())?;
-            let signal =
-                signals.read_signal()?.map(|signal| Signal::try_from(signal.ssi_signo.cast_signed()));
-            match signal {
+            let wakeup = self.sleep(signals, watchdog.as_ref())?;
+            let signal = if wakeup.is_readable(signals.as_fd()) { signals.read_signal()? } else { None };
+            match signal.map(|signal| Signal::try_from(signal.ssi_signo.cast_signed())) {
                 Some(Ok(Signal::SIGHUP)) if may_restart() => {
                     info!("restarting; the kernel's network state is kept");
                     return Ok(End::Restart);
@@ -232,17 +231,14 @@ impl<K: NodeKernel> Agent<K> {
             for holder in self.services.holders_at_risk() {
                 self.prober.prioritize(holder, now);
             }
-            for rtt in self.prober.poll(&mut self.state, &mut self.kernel, now) {
+            for rtt in self.prober.poll(&wakeup, &mut self.state, &mut self.kernel, now) {
                 self.metrics.probe_rtt.observe(rtt.as_secs_f64());
             }
-            let denied = self.denials.poll(self.state.world(), now);
-            if self.lookups.take_changed() {
-                self.flows.invalidate();
+            let is_tick_due = wakeup.is_tick_due || self.state.is_dirty();
+            if is_tick_due || self.denials.has_work(&wakeup) || self.flows.has_work(&wakeup) {
+                self.read_logs(now);
             }
-            self.flows.poll(self.state.world(), now);
-            self.flows.record_denials(self.state.world(), &denied);
-            self.lookups.note_denials(&denied);
-            if !is_tick_due && !self.state.is_dirty() {
+            if !is_tick_due {
                 continue;
             }
             match self.tick(now) {
@@ -268,8 +264,19 @@ impl<K: NodeKernel> Agent<K> {
         }
     }
 
-    /// Sleeps until a descriptor is readable or a deadline passes. Returns true if [`Agent::tick`] must run.
-    fn sleep(&self, signals: &SignalFd, watchdog: Option<&Watchdog>) -> anyhow::Result<bool> {
+    /// Reads the kernel's reports of denied packets and of connections.
+    fn read_logs(&mut self, now: Instant) {
+        let denied = self.denials.poll(self.state.world(), now);
+        if self.lookups.take_changed() {
+            self.flows.invalidate();
+        }
+        self.flows.poll(self.state.world(), now);
+        self.flows.record_denials(self.state.world(), &denied);
+        self.lookups.note_denials(&denied);
+    }
+
+    /// Sleeps until a descriptor is readable or a deadline passes.
+    fn sleep(&self, signals: &SignalFd, watchdog: Option<&Watchdog>) -> anyhow::Result<Wakeup> {
         let mut polls = PollSet::default();
         polls.tick_on(signals.as_fd());
         polls.tick_on(self.events.as_fd());

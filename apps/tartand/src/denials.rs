@@ -10,7 +10,7 @@ use tracing::info;
 
 use crate::kernel::NodeKernel;
 use crate::monitor::{Conditions, Context, Monitored, Samples};
-use crate::poll::PollSet;
+use crate::poll::{PollSet, Wakeup};
 use crate::reply::error_chain;
 
 /// Maximum number of lines per second that `Log` rules may write, so that the agent's log stays readable.
@@ -38,6 +38,10 @@ impl DenialLog {
         if let Ok(log) = &self.log {
             polls.wake_on(log.as_fd());
         }
+    }
+
+    pub(crate) fn has_work(&self, wakeup: &Wakeup) -> bool {
+        self.log.as_ref().is_ok_and(|log| wakeup.is_readable(log.as_fd()))
     }
 
     /// Reads the pending packets without blocking, and logs those that match a `Log` rule. Returns the denied packets.

@@ -22,7 +22,7 @@ pub(crate) use recorder::Recorder;
 
 use crate::kernel::NodeKernel;
 use crate::monitor::{Conditions, Context, Monitored, Samples};
-use crate::poll::PollSet;
+use crate::poll::{PollSet, Wakeup};
 use crate::reply::{error_chain, failure};
 use crate::state::unix_micros;
 
@@ -73,6 +73,10 @@ impl FlowLog {
             State::Failed { retry_at, .. } => polls.tick_at([*retry_at]),
             State::Starting | State::Disabled(_) => {}
         }
+    }
+
+    pub(crate) fn has_work(&self, wakeup: &Wakeup) -> bool {
+        matches!(&self.state, State::Active(recorder) if recorder.has_work(wakeup))
     }
 
     /// Reads the pending conntrack events. Call this before applying cluster updates, so that connections are described

@@ -1,6 +1,6 @@
 //! The descriptors and deadlines that the event loop waits for. Each component registers its own.
 
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -17,6 +17,19 @@ pub(crate) struct PollSet<'a> {
     fds: Vec<(BorrowedFd<'a>, bool)>,
     tick_at: Option<Instant>,
     wake_at: Option<Instant>,
+}
+
+/// The reason why the event loop woke up.
+pub(crate) struct Wakeup {
+    /// True if a full iteration of the event loop is due.
+    pub(crate) is_tick_due: bool,
+    readable: Vec<RawFd>,
+}
+
+impl Wakeup {
+    pub(crate) fn is_readable(&self, fd: BorrowedFd<'_>) -> bool {
+        self.readable.contains(&fd.as_raw_fd())
+    }
 }
 
 impl<'a> PollSet<'a> {
@@ -40,8 +53,8 @@ impl<'a> PollSet<'a> {
         self.wake_at = self.wake_at.into_iter().chain(at).min();
     }
 
-    /// Sleeps until a descriptor is readable or a deadline passes. Returns true if a full event loop iteration is due.
-    pub(crate) fn wait(self) -> anyhow::Result<bool> {
+    /// Sleeps until a descriptor is readable or a deadline passes.
+    pub(crate) fn wait(self) -> anyhow::Result<Wakeup> {
         let now = Instant::now();
         let wake_at = self.tick_at.into_iter().chain(self.wake_at).min().unwrap_or(now + IDLE_SLEEP);
         // Round up to whole milliseconds, so that the loop does not wake just before the deadline.
@@ -57,9 +70,14 @@ impl<'a> PollSet<'a> {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(error).context("cannot wait for events"),
         }
-        let is_ready =
-            |(fd, (_, ticks)): (&PollFd<'_>, &(BorrowedFd<'_>, bool))| *ticks && fd.any() == Some(true);
-        let is_readable = fds.iter().zip(&self.fds).any(is_ready);
-        Ok(is_readable || self.tick_at.is_some_and(|at| Instant::now() >= at))
+        let mut is_tick_due = self.tick_at.is_some_and(|at| Instant::now() >= at);
+        let mut readable = Vec::new();
+        for (polled, (fd, ticks)) in fds.iter().zip(&self.fds) {
+            if polled.any() == Some(true) {
+                is_tick_due |= *ticks;
+                readable.push(fd.as_raw_fd());
+            }
+        }
+        Ok(Wakeup { is_tick_due, readable })
     }
 }

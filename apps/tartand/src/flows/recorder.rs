@@ -18,7 +18,7 @@ use tartan_model::Cidr;
 use tracing::warn;
 
 use crate::kernel::NodeKernel;
-use crate::poll::PollSet;
+use crate::poll::{PollSet, Wakeup};
 use crate::reply::{error_chain, failure};
 use crate::state::unix_micros;
 
@@ -138,6 +138,10 @@ impl Recorder {
             Some(time) => polls.wake_at([time]),
             None => self.events.fds().into_iter().for_each(|fd| polls.wake_on(fd)),
         }
+    }
+
+    pub(super) fn has_work(&self, wakeup: &Wakeup) -> bool {
+        self.next_step.is_some() || self.events.fds().into_iter().any(|fd| wakeup.is_readable(fd))
     }
 
     pub(super) fn poll(&mut self, world: &World, now: Instant) {

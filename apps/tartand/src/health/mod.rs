@@ -31,7 +31,7 @@ use unreachable::Unreachable;
 
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::node::random_u64;
-use crate::poll::PollSet;
+use crate::poll::{PollSet, Wakeup};
 use crate::state::NodeState;
 
 /// The probe engine and its sockets.
@@ -97,14 +97,18 @@ impl Prober {
     /// measured round-trip times.
     pub(crate) fn poll(
         &mut self,
+        wakeup: &Wakeup,
         state: &mut NodeState,
         kernel: &mut KernelSync<impl NodeKernel>,
         now: Instant,
     ) -> Vec<Duration> {
         let (moment, needed_checksums) = (self.moment(now), self.needs_checksums());
+        let has_replies = self.sockets.iter().flat_map(EchoSockets::fds).any(|fd| wakeup.is_readable(fd));
         // Receive first, so that replies that arrived while the loop was busy do not count as lost.
-        self.receive_answers();
-        if self.sockets.is_some() && self.engine.due().is_some_and(|due| due <= moment) {
+        if has_replies || self.is_due(moment) {
+            self.receive_answers();
+        }
+        if self.is_due(moment) {
             self.receive_requests(moment);
             self.note_traffic(state.world(), kernel, moment);
             let probes = self.engine.tick(moment, &mut random_u64);
@@ -190,6 +194,10 @@ impl Prober {
         for scope in world.peers.iter().map(|peer| Scope::Peer(peer.id)) {
             self.set_targets(&scope, &world.decide(&scope), world, now);
         }
+    }
+
+    fn is_due(&self, now: Moment) -> bool {
+        self.sockets.is_some() && self.engine.due().is_some_and(|due| due <= now)
     }
 
     fn receive_answers(&mut self) {

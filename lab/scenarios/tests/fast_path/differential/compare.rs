@@ -90,8 +90,14 @@ pub(super) fn conntrack(
                 }
                 _ => false,
             };
-            let is_unacknowledged = off.timeout.abs_diff(UNACKNOWLEDGED_TIMEOUT) <= MAX_TIMEOUT_DIFFERENCE;
-            return is_same || waits && is_unacknowledged && on.timeout > off.timeout;
+            let waits_sooner = |one: &Entry, other: &Entry| {
+                one.timeout.abs_diff(UNACKNOWLEDGED_TIMEOUT) <= MAX_TIMEOUT_DIFFERENCE
+                    && other.timeout > one.timeout
+            };
+            // Nothing is cached on the sleeve, so conntrack can keep waiting in either lab.
+            let uses_sleeve = players[0].prefers_sleeve || players[0].is_encrypted;
+            let is_uncached = uses_sleeve && state == "CLOSE_WAIT";
+            return is_same || waits && (waits_sooner(off, on) || is_uncached && waits_sooner(on, off));
         }
         // The UDP stream state is comparable only if, at its last packet, the flow was younger than `STREAM_AGE` in both labs
         // or older in both.

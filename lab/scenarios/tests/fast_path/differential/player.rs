@@ -18,6 +18,7 @@ pub(super) struct Player {
     pub(super) bursts: Vec<Outcome>,
     pub(super) is_denied: bool,
     pub(super) is_encrypted: bool,
+    pub(super) prefers_sleeve: bool,
 }
 
 impl Player {
@@ -40,6 +41,7 @@ impl Player {
             bursts: Vec::new(),
             is_denied: false,
             is_encrypted: false,
+            prefers_sleeve: false,
         }
     }
 
@@ -71,13 +73,17 @@ impl Player {
                 self.is_denied = denies;
                 self.connections.iter_mut().for_each(Connection::settle);
             }
-            Change::Path(path) => self.cluster.prefer(path),
+            Change::Path(path) => {
+                self.cluster.prefer(path);
+                self.prefers_sleeve = path == "sleeve";
+            }
             Change::Narrow(narrows) => self.cluster.narrow(narrows),
             Change::Congest(congests) => self.cluster.congest(congests),
             Change::Block { node, hook } => self.cluster.block(node, hook),
             Change::Encrypt(encrypts) => {
                 self.cluster.encrypt(encrypts);
                 self.is_encrypted = encrypts;
+                self.prefers_sleeve = false;
             }
             Change::StopPeer => self.cluster.lab.end_agent("n2", Signal::SIGKILL),
             Change::RemovePeer => self.cluster.remove_peer(),

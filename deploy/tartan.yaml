@@ -171,6 +171,11 @@ rules:
   resources: [leases]
   resourceNames: [tartan-load-balancer]
   verbs: [update]
+# To follow the change feed, if it is turned on.
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [tartan-change-feed]
+  verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -414,7 +419,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job cannot be changed, so other settings need another name.
-  name: tartan-installer-4d5a3eca
+  name: tartan-installer-b08acb1f
   namespace: tartan-system
   annotations:
     argocd.argoproj.io/hook: Sync

@@ -42,6 +42,10 @@ arpRateLimit:
 # Outside a Helm release: the seconds after which Kubernetes deletes the finished installer Job, or -1 to keep it.
 installerTtlSeconds: 0
 
+# Whether a Deployment sends the changes of all nodes' pods to the agents in one event a second. It relieves the API server
+# in large clusters with network policy or the flow log.
+changeFeed: false
+
 # Whether each node serves metrics at its address, to clients that the Kubernetes API authorizes.
 metrics: false
 

@@ -49,21 +49,23 @@ pub fn main(commit: &str) -> ExitCode {
     if std::env::args().nth(1).is_some_and(|word| word == "--man-page") {
         return print_man_page();
     }
+    // The chart starts the change feed's writer. Tests pass a kubeconfig as the second argument.
+    #[cfg(feature = "kubernetes")]
+    if std::env::args().nth(1).is_some_and(|word| word == "change-feed") {
+        start_log("info");
+        return match cluster::kube::run_change_feed(std::env::args_os().nth(2).map(Into::into)) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                print_error(&format_args!("{error:#}"));
+                ExitCode::from(EXIT_INVALID)
+            }
+        };
+    }
     let config = match Config::load(tartan_api::version_with_commit(commit).leak()) {
         Ok(config) => config,
         Err(refused) => return refused.exit(),
     };
-    let filter = EnvFilter::try_new(&config.log).unwrap_or_else(|_| EnvFilter::new("info"));
-    // Drop log lines that cannot be written. By default, tracing reports such a failure on standard error, and panics
-    // if standard error is the stream that failed.
-    let to_journal = systemd::logs_to_journal();
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter { to_journal });
-    let log = log.with_ansi(false).log_internal_errors(false);
-    if to_journal {
-        log.without_time().init()
-    } else {
-        log.init()
-    }
+    start_log(&config.log);
     match run(&config) {
         Ok(End::Stop) => ExitCode::SUCCESS,
         Ok(End::Restart) => {
@@ -78,6 +80,16 @@ pub fn main(commit: &str) -> ExitCode {
             ExitCode::from(if is_unreachable { EXIT_STORE_UNREACHABLE } else { EXIT_INVALID })
         }
     }
+}
+
+fn start_log(filter: &str) {
+    let filter = EnvFilter::try_new(filter).unwrap_or_else(|_| EnvFilter::new("info"));
+    // Drop log lines that cannot be written. By default, tracing reports such a failure on standard error, and panics
+    // if standard error is the stream that failed.
+    let to_journal = systemd::logs_to_journal();
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter { to_journal });
+    let log = log.with_ansi(false).log_internal_errors(false);
+    if to_journal { log.without_time().init() } else { log.init() }
 }
 
 /// Executes the program again in this process, so that it rereads the configuration. Returns only on failure.

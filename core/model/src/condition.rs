@@ -79,7 +79,7 @@ codes! {
     Warning {
         AttachmentChanged, AuthorizerNameTaken, BgpFilterBypassed, BgpGatewayOffLink, BgpPasswordUnreadable,
         BgpPeerWithoutEffect, BorrowedAddressUnprotected, CalicoApiUnavailable, ChangeIncomplete,
-        ContainerLabelsUnknown,
+        ChangeFeedRecommended, ChangeFeedUnusable, ContainerLabelsUnknown,
         ContainerNameShared, ContainersStayedDown, DenialLogUnavailable, DnsAnswersMissed, DnsResolverNotTrusted,
         DnsLookupExpired, DockerDnsNotSet, DockerNetworkDiffers,
         DockerNetworksNotIsolated, DockerUnreachable, EgressToNodeNotJudged, FamilyWithoutPool,

@@ -198,6 +198,11 @@ rules:
   resources: [leases]
   resourceNames: [tartan-load-balancer]
   verbs: [update]
+# To follow the change feed, if it is turned on.
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [tartan-change-feed]
+  verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -1,9 +1,14 @@
 //! Describes kinds of Kubernetes objects, and builds their API paths.
 
 use std::fmt::Write;
+use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::Pause;
+
+/// Maximum duration of one watch request. Each request lasts a random time between half of this value and all of it.
+pub(crate) const WATCH_DURATION: Duration = Duration::from_secs(600);
 /// Number of objects per page of a list.
 const PAGE_SIZE: u32 = 500;
 /// The `Accept` header value that requests only metadata, for [`Resource::metadata_only`].
@@ -50,6 +55,9 @@ pub struct Resource {
     pub(crate) storage: Option<&'static str>,
     pub(crate) is_custom: bool,
     pub(crate) is_optional: bool,
+    pub(crate) watch_duration: Duration,
+    pub(crate) reports_progress: bool,
+    pub(crate) pause: Option<Pause>,
 }
 
 impl Resource {
@@ -65,6 +73,9 @@ impl Resource {
             storage: None,
             is_custom: false,
             is_optional: false,
+            watch_duration: WATCH_DURATION,
+            reports_progress: false,
+            pause: None,
         }
     }
 
@@ -131,6 +142,21 @@ impl Resource {
     #[must_use]
     pub fn optional(mut self) -> Resource {
         self.is_optional = true;
+        self
+    }
+
+    /// Makes a watch report [`Event::Progress`](crate::Event::Progress) at least at this interval, for as long as it works. It
+    /// sends a new request each time.
+    #[must_use]
+    pub fn with_progress_every(mut self, interval: Duration) -> Resource {
+        (self.reports_progress, self.watch_duration) = (true, interval);
+        self
+    }
+
+    /// Makes a watch report [`Event::Progress`](crate::Event::Progress), and obey `pause`.
+    #[must_use]
+    pub fn paused_by(mut self, pause: Pause) -> Resource {
+        (self.reports_progress, self.pause) = (true, Some(pause));
         self
     }
 

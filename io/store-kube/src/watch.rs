@@ -5,6 +5,7 @@
 //! changes.
 
 mod known;
+mod pause;
 mod wire;
 
 use std::collections::BTreeSet;
@@ -18,13 +19,14 @@ use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::api::{Api, RESPONSE_TIMEOUT, Status, get};
 use crate::backoff::{Pauses, jittered};
-use crate::resource::Place;
+use crate::resource::{Place, WATCH_DURATION};
 use crate::{KubeError, Resource};
 use known::{Known, Listing, version};
+pub use pause::Pause;
 use wire::{Bookmark, Head, Kind, Line, Lines, Page};
 
-/// Maximum duration of one watch request. Each request lasts a random time between half of this value and all of it.
-const WATCH_DURATION: Duration = Duration::from_secs(600);
+/// Maximum interval at which a paused watch repeats [`Event::Progress`].
+const PAUSE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum random delay before a new list. It spreads the load, because a resource version expires for all agents at once.
 const RELIST_JITTER: Duration = Duration::from_secs(1);
 /// Delay before the deletion of a custom resource is reported. Deleting a CRD deletes all of its objects, and the delay gives
@@ -54,6 +56,11 @@ pub enum Event<T> {
     Synced,
     /// A request to the server failed with this message. The objects reported so far stay valid until the server recovers.
     Failed(String),
+    /// All changes up to this resource version have been reported. Sent only if the [`Resource`] asks for it. A paused watch
+    /// repeats the event every few seconds, so that the receiver can check whether the pause must end.
+    Progress(u64),
+    /// The previous events came from a list, which hides the changes in between. Sent only with `Progress`.
+    Listed,
 }
 
 impl<T> Event<T> {
@@ -65,6 +72,8 @@ impl<T> Event<T> {
             Event::Lost(name) => Event::Lost(name),
             Event::Synced => Event::Synced,
             Event::Failed(why) => Event::Failed(why),
+            Event::Progress(version) => Event::Progress(version),
+            Event::Listed => Event::Listed,
         }
     }
 }
@@ -73,6 +82,7 @@ impl<T> Event<T> {
 enum Interruption {
     /// The receiver wants no more events.
     Stopped,
+    Paused(Pause),
     /// The resource version of the watch has expired on the server (HTTP 410).
     Expired,
     /// The server does not serve the kind at this path (HTTP 404).
@@ -183,6 +193,7 @@ impl Watcher {
     async fn recover(&mut self, interruption: Interruption, returns: u64) -> Outcome<()> {
         let error = match interruption {
             Interruption::Stopped => return Err(Interruption::Stopped),
+            Interruption::Paused(pause) => return self.wait_for_resumption(&pause).await,
             Interruption::Expired => {
                 self.start_over();
                 sleep(jittered(RELIST_JITTER)).await;
@@ -217,6 +228,22 @@ impl Watcher {
         // Restart the timer for a missing kind: an outage proves nothing about the kind, and a server that has just started has
         // not loaded its CRDs yet.
         self.absent_since = self.absent_since.map(|_| Instant::now());
+        Ok(())
+    }
+
+    async fn wait_for_resumption(&mut self, pause: &Pause) -> Outcome<()> {
+        let resumption = loop {
+            match timeout(jittered(PAUSE_INTERVAL), pause.ended()).await {
+                Ok(resumption) => break resumption,
+                Err(_) => self.tell(Event::Progress(self.known.newest()))?,
+            }
+        };
+        self.known.replace(resumption.names);
+        match resumption.version {
+            Some(version) => self.record_progress(&version.to_string()),
+            None => self.start_over(),
+        }
+        sleep(jittered(RELIST_JITTER)).await;
         Ok(())
     }
 
@@ -319,6 +346,7 @@ impl Watcher {
         let (mut lines, mut listing) = self.open().await?;
         if listing.is_none() {
             self.report_success()?;
+            self.report_progress()?;
         }
         while let Some(line) = self.next_line(&mut lines, listing.is_some()).await? {
             let Line { kind, object } = serde_json::from_slice(&line)?;
@@ -328,7 +356,12 @@ impl Watcher {
                 Kind::Bookmark => {
                     let bookmark: Bookmark = serde_json::from_str(object.get())?;
                     match listing.take() {
-                        Some(list) if bookmark.ends_list() => self.end_list(list, bookmark.version()).await?,
+                        Some(list) if bookmark.ends_list() => {
+                            self.end_list(list, bookmark.version()).await?;
+                            if self.resource.watch_duration < WATCH_DURATION {
+                                return Ok(());
+                            }
+                        }
                         Some(list) => listing = Some(list),
                         None => self.record_progress(bookmark.version()),
                     }
@@ -341,6 +374,9 @@ impl Watcher {
                     self.streams = false;
                     return Ok(());
                 }
+            }
+            if listing.is_none() {
+                self.report_progress()?;
             }
         }
         Ok(())
@@ -365,8 +401,10 @@ impl Watcher {
     }
 
     async fn begin_watch(&mut self) -> Result<Lines, KubeError> {
-        let path =
-            self.resource.watch(self.place, self.position.as_deref(), jittered(WATCH_DURATION).as_secs());
+        // A streaming list can take longer than a short watch lasts.
+        let duration = if self.position.is_some() { self.resource.watch_duration } else { WATCH_DURATION };
+        let seconds = jittered(duration).as_secs();
+        let path = self.resource.watch(self.place, self.position.as_deref(), seconds);
         let request = get(&path, self.resource.accept(false))?;
         Ok(Lines::new(self.api.send(request).await?.into_body()))
     }
@@ -392,12 +430,14 @@ impl Watcher {
     /// Waits for the next line of the watch. While waiting, reports pending deletions that become due.
     async fn next_line(&mut self, lines: &mut Lines, is_listing: bool) -> Outcome<Option<Vec<u8>>> {
         // A streaming list must not stall for long, but a watch may be silent for its whole duration.
-        let patience = if is_listing { RESPONSE_TIMEOUT } else { WATCH_DURATION + RESPONSE_TIMEOUT };
+        let patience =
+            if is_listing { RESPONSE_TIMEOUT } else { self.resource.watch_duration + RESPONSE_TIMEOUT };
         let silent = Instant::now() + patience;
         loop {
             if self.leaving.due.is_some_and(|due| due <= Instant::now()) {
                 self.report_deletions().await?;
                 self.report_success()?;
+                self.report_progress()?;
             }
             let until = self.leaving.due.map_or(silent, |due| due.min(silent));
             match timeout_at(until.into(), lines.next_line()).await {
@@ -492,6 +532,9 @@ impl Watcher {
         }
         self.record_progress(position);
         self.failure = None;
+        if self.resource.reports_progress {
+            self.tell(Event::Listed)?;
+        }
         self.tell(Event::Synced)
     }
 
@@ -602,6 +645,19 @@ impl Watcher {
     fn report_success(&mut self) -> Outcome<()> {
         let is_sure = self.leaving.names.is_empty() && self.is_listed;
         if is_sure && self.failure.take().is_some() { self.tell(Event::Synced) } else { Ok(()) }
+    }
+
+    /// Reports `Progress`, unless deletions are still held back. Fails if the receiver then pauses the watch.
+    fn report_progress(&mut self) -> Outcome<()> {
+        let reached = self.position.as_deref().map_or(0, version);
+        if !self.resource.reports_progress || reached == 0 || !self.leaving.names.is_empty() {
+            return Ok(());
+        }
+        self.tell(Event::Progress(reached))?;
+        match &self.resource.pause {
+            Some(pause) if pause.has_begun() => Err(Interruption::Paused(pause.clone())),
+            _ => Ok(()),
+        }
     }
 
     fn report_failure(&mut self, words: String) -> Outcome<()> {

@@ -170,6 +170,9 @@ const ROWS: &[Row] = &[
     row("writes", "other nodes know a new pod within a second, and many pods take few writes to the API")
         .of("api", "new_pod_is_published")
         .needs(image),
+    row("change-feed", "agents follow the change feed beside one of release 0.3.0, and recover from frozen, cut off and killed writers")
+        .of("api", "change_feed::agents_recover_")
+        .needs(|root| image(root).and_then(|()| releases::run(root))),
     row("containerd", "containerd 2 adds and removes pods without a kubelet")
         .of("runtime", "the_newest_runtime")
         .needs(image),
@@ -185,7 +188,7 @@ const ROWS: &[Row] = &[
         .needs(image),
     row(
         "presets",
-        "flannel, calico and weave on Kubernetes, with both modes of kube-proxy and with IPv6 only",
+        "flannel, calico and weave on Kubernetes, with both modes of kube-proxy, with IPv6 only, and with the change feed",
     )
     .of("installs", "presets::")
     .needs(image),

@@ -90,6 +90,20 @@ pub struct KubeFindings {
     pub unavailable_api: Option<String>,
 }
 
+/// The state of the change feed in Kubernetes, for conditions and metrics.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FeedStatus {
+    /// True while the direct watch is paused.
+    pub is_following: bool,
+    /// Why a feed that is turned on cannot be used.
+    pub problem: Option<String>,
+    /// The changes per second, if the feed is off and the cluster needs it.
+    pub excess_rate: Option<u64>,
+    /// The numbers of events from the direct watch after its list, and from the feed.
+    pub direct_events: u64,
+    pub feed_events: u64,
+}
+
 /// A store entry that this node publishes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnEntry {
@@ -286,6 +300,11 @@ pub trait ClusterBackend: Send + Sync {
     /// Fails if they were omitted and the store is unreachable.
     fn load_remote_pods(&self) -> Result<(), Failure> {
         Ok(())
+    }
+
+    /// Returns the state of the change feed, which only Kubernetes has.
+    fn change_feed(&self) -> Option<FeedStatus> {
+        None
     }
 
     /// Reads the degradations of `nodes`, or of all nodes if that is `None`. Returns `None` if the request fails.

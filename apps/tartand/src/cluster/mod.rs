@@ -30,8 +30,8 @@ pub(crate) use admission::Admission;
 pub use admission::{Proposal, Refusal, Revision, Verdict};
 pub use backend::{
     BarrierAck, BarrierId, ClusterBackend, ClusterCommand, ClusterEvent, ClusterNote, Degradations,
-    EventSink, IdentityTaken, KnownNode, KnownNodes, KubeFindings, LeaveDecision, Members, MeshControl,
-    MeshCounters, MeshDrops, NodeHealth, OwnEntry, RemoveNodeError, Unconfirmed,
+    EventSink, FeedStatus, IdentityTaken, KnownNode, KnownNodes, KubeFindings, LeaveDecision, Members,
+    MeshControl, MeshCounters, MeshDrops, NodeHealth, OwnEntry, RemoveNodeError, Unconfirmed,
 };
 pub use edits::{Edit, IsRemembered};
 pub use leave::LeaveRequest;

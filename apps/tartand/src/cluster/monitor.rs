@@ -8,7 +8,7 @@ use tartan_decide::{World, query};
 use tartan_model::{Code, Severity};
 use tartan_objects::network::Settings;
 
-use crate::cluster::{Admission, ClusterSync, MeshCounters, MeshDrops, Refusal};
+use crate::cluster::{Admission, ClusterSync, FeedStatus, MeshCounters, MeshDrops, Refusal};
 use crate::monitor::{Conditions, Context, Monitored, Report, Samples};
 
 /// Maximum time until the kubelet reports that its runtime has found a new network configuration.
@@ -45,9 +45,19 @@ impl Monitored for ClusterSync {
         }
         out.extend(unapplied_settings(&self.admission).into_iter().chain(omitted_settings(&self.admission)));
         kubernetes_warnings(cx.world, out);
+        if let Some(feed) = self.backend.change_feed() {
+            change_feed_warnings(&feed, out);
+        }
     }
 
     fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
+        if let Some(feed) = self.backend.change_feed() {
+            out.gauge("change_feed_active", "1 if the agent follows the change feed", &[], feed.is_following);
+            for (source, count) in [("direct", feed.direct_events), ("feed", feed.feed_events)] {
+                let help = "Events about other nodes' pods from the Kubernetes API";
+                out.counter("remote_pod_events", help, &[("source", &source)], count);
+            }
+        }
         let Some(mesh) = self.mesh() else { return };
         let members = mesh.status().map(|status| status.members).unwrap_or_default();
         for state in MeshMemberState::ALL {
@@ -70,6 +80,21 @@ impl Monitored for ClusterSync {
                 count,
             );
         }
+    }
+}
+
+fn change_feed_warnings(feed: &FeedStatus, out: &mut Conditions) {
+    if let Some(problem) = &feed.problem {
+        let message =
+            format!("this agent receives every pod change, because the change feed is unusable: {problem}");
+        out.add(Code::ChangeFeedUnusable, message);
+    }
+    if let Some(rate) = feed.excess_rate {
+        let message = format!(
+            "every agent receives {rate} pod changes a second from the API server; to reduce that to one event a second, \
+             set changeFeed=true in the manifest or chart"
+        );
+        out.add(Code::ChangeFeedRecommended, message);
     }
 }
 

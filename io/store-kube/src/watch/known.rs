@@ -55,6 +55,11 @@ impl Known {
         }
     }
 
+    /// Replaces the known objects by those with these names. Their versions are unknown.
+    pub(super) fn replace(&mut self, names: Vec<String>) {
+        self.versions = names.into_iter().map(|name| (name.into(), 0)).collect();
+    }
+
     /// Removes an object. Returns true if it was known.
     pub(super) fn remove(&mut self, name: &str) -> bool {
         self.versions.remove(name).is_some()

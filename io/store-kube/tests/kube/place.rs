@@ -104,6 +104,7 @@ impl Seen {
                 self.is_synced = false;
                 self.failures.push(why);
             }
+            Ok(Event::Progress(_) | Event::Listed) => panic!("the watch was not asked for its progress"),
             Err(_) => return false,
         }
         true

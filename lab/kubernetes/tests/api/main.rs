@@ -13,6 +13,7 @@ mod answers;
 mod calico;
 #[path = "../common/calico_kinds.rs"]
 mod calico_kinds;
+mod change_feed;
 mod changes;
 mod flannel;
 mod identity;

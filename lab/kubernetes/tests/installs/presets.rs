@@ -46,6 +46,33 @@ fn flannel_with_nftables() {
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
+fn canal_with_the_change_feed() {
+    let Some(cluster) = Shared::bare(Options { family: Families::Ipv4, proxy: ProxyMode::Iptables }) else {
+        return;
+    };
+    let manifest = cluster.manifest(&["--preset", "canal", "--set", "changeFeed=true"]).unwrap();
+    cluster.load_image(&manifest).unwrap();
+    cluster.apply(&manifest).unwrap();
+    cluster.wait_for_network().unwrap();
+    cluster.ok(&[
+        "rollout",
+        "status",
+        "deployment/tartan-change-feed",
+        "--namespace=tartan-system",
+        "--timeout=120s",
+    ]);
+    let logs = ["logs", "--namespace=tartan-system", "--selector=app.kubernetes.io/name=tartan", "--tail=-1"];
+    // An agent changes to the feed at its next event, which takes a minute in an idle cluster.
+    wait_until("all agents follow the feed", 3 * WAIT_TIMEOUT, || {
+        cluster.ok(&logs).matches("following the change feed").count() >= cluster.all_nodes().len()
+    });
+    enforce_a_policy(&cluster);
+    assert!(!cluster.ok(&logs).contains("instead of the change feed"));
+    cluster.wait_until_healthy_cluster();
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
 fn calico_with_both_families() {
     serve("calico", Families::Dual, ProxyMode::Iptables, |_| ());
 }

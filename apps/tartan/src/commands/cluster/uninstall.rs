@@ -144,7 +144,9 @@ impl Kubectl {
     /// Deletes what the manifest created, except the CRDs: deleting those would also delete the ClusterNetworks.
     fn remove_rest(&self) -> Result<(), Failure> {
         say(format_args!("deleting the namespace {NAMESPACE} and the agents' RBAC permissions"));
-        for role in ["tartan", "tartan-installer", "tartan-load-balancer", MIGRATION_ROLE] {
+        for role in
+            ["tartan", "tartan-installer", "tartan-load-balancer", "tartan-change-feed", MIGRATION_ROLE]
+        {
             self.run(&["delete", "clusterrolebinding,clusterrole", role, "--ignore-not-found"], &[])?;
         }
         super::admission::remove(self)?;

@@ -37,6 +37,7 @@ fn values_schema() -> Value {
             "image": {"type": "string", "minLength": 1},
             "interface": {"type": "string"},
             "secrets": {"type": "array", "uniqueItems": true, "items": {"type": "string", "maxLength": MAX_SECRET}},
+            "changeFeed": {"type": "boolean"},
             "metrics": {"type": "boolean"},
             "flowMetrics": {"type": "boolean"},
             "flowFile": {"type": "boolean"},

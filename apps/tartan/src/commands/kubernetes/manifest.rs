@@ -12,10 +12,11 @@ use super::values::{self, Setting};
 use crate::input::usage::{Usage, preset};
 use crate::output::{Output, json, print, say};
 
-const TEMPLATES: [&str; 3] = [
+const TEMPLATES: [&str; 4] = [
     include_str!("../../../../../deploy/chart/templates/tartan.yaml"),
     include_str!("../../../../../deploy/chart/templates/installer.yaml"),
     include_str!("../../../../../deploy/chart/templates/admission.yaml"),
+    include_str!("../../../../../deploy/chart/templates/change-feed.yaml"),
 ];
 /// The CRDs of the API group `tartan.dev`.
 pub(super) const OWN_CRDS: [&str; 4] = [
@@ -39,7 +40,7 @@ Examples:
   # only in clusters where Calico was never installed
   tartan manifest --calico-crds | kubectl create -f -
 
---set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, arpRateLimit, installerTtlSeconds, secrets, admissionPolicy, loadBalancers, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, wireguardPort, resources and tolerations. On Kubernetes 1.30 or later, set admissionPolicy=true, which limits each agent to its own node. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
+--set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, arpRateLimit, installerTtlSeconds, secrets, admissionPolicy, loadBalancers, changeFeed, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, wireguardPort, resources and tolerations. On Kubernetes 1.30 or later, set admissionPolicy=true, which limits each agent to its own node. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
 pub(crate) struct Manifest {
     /// The network's preset: flannel; canal, which adds network policy; calico, with BGP routing; or weave,
     /// one encrypted Ethernet segment [default: flannel in a new cluster]

@@ -152,7 +152,7 @@ fn objects_published_by_nodes_match_their_crds() {
         public_addresses: vec!["198.51.100.1".parse().unwrap()],
         nat: Vec::new(),
         mtu: Mtu::ETHERNET,
-        labels: labels.clone(),
+        labels: labels.clone().into(),
         sleeve: Some(SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) }),
         unreachable: Some(vec!["fedcba9876543210fedcba9876543210".parse().unwrap()]),
         knows: KNOWN_KINDS,

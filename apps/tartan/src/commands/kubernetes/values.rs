@@ -45,6 +45,7 @@ struct Values {
     node_port_addresses: String,
     external_ip_ranges: String,
     secrets: Vec<NetworkName>,
+    change_feed: bool,
     metrics: bool,
     flow_metrics: bool,
     flow_file: bool,

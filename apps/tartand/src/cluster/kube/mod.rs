@@ -7,6 +7,7 @@ mod acceptance;
 mod api_servers;
 mod backends;
 mod blocks;
+mod change_feed;
 mod connection;
 mod degradations;
 mod load_balancer;
@@ -43,11 +44,12 @@ use tracing::{error, warn};
 
 use crate::cluster::entry::not_found;
 use crate::cluster::{
-    ClusterBackend, ClusterCommand, Degradations, Edit, EventSink, IdentityTaken, IsRemembered, KnownNodes,
-    Members, NodeHealth, RemoveNodeError, Unconfirmed, Verdict,
+    ClusterBackend, ClusterCommand, Degradations, Edit, EventSink, FeedStatus, IdentityTaken, IsRemembered,
+    KnownNodes, Members, NodeHealth, RemoveNodeError, Unconfirmed, Verdict,
 };
 use crate::node::Identity;
 use crate::reply::{error_chain, failure};
+pub(crate) use change_feed::run_change_feed;
 use connection::Connection;
 use members::Heartbeats;
 use nodes::{Nodes, StateOutcome};
@@ -169,6 +171,10 @@ impl ClusterBackend for KubeCluster {
             thread::sleep(Duration::from_millis(5));
         }
         Ok(())
+    }
+
+    fn change_feed(&self) -> Option<FeedStatus> {
+        Some(self.reader.lock().change_feed_status())
     }
 
     fn degradations(&self, nodes: Option<&[tartan_model::NodeId]>) -> Option<Degradations> {

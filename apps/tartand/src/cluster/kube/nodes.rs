@@ -5,10 +5,11 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use tartan_decide::{Claim, Update};
-use tartan_model::{Cidr, Name, NetworkName, NodeId};
-use tartan_objects::apiserver::{AddressBlock, AddressBlockSpec, NodeEndpoints, NodeState};
+use tartan_model::{AttachmentKey, Cidr, Name, NetworkName, NodeId};
+use tartan_objects::apiserver::{AddressBlock, AddressBlockSpec, EndpointEntry, NodeEndpoints, NodeState};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 
+use crate::cluster::kube::change_feed::{NodeChange, PodChange};
 use crate::cluster::kube::may_use_pod_cidrs;
 use crate::cluster::kube::migration::Peer;
 use crate::node::Identity;
@@ -30,6 +31,8 @@ pub(super) struct Nodes {
     unmigrated: BTreeMap<String, Vec<Peer>>,
     /// The ID of the node that published each NodeEndpoints object, by object name.
     endpoints: BTreeMap<String, NodeId>,
+    /// True if removing one object's pods has also removed those of another object with the same ID, such as a renamed node's.
+    needs_list: bool,
 }
 
 struct Published {
@@ -68,6 +71,7 @@ impl Nodes {
             blocks: BTreeMap::new(),
             unmigrated: BTreeMap::new(),
             endpoints: BTreeMap::new(),
+            needs_list: false,
         }
     }
 
@@ -245,15 +249,55 @@ impl Nodes {
     /// Records another node's NodeEndpoints object, which lists its pods' interfaces, or the object's deletion.
     pub(super) fn take_endpoints(&mut self, name: &str, endpoints: Option<NodeEndpoints>) -> Vec<Update> {
         let id = endpoints.as_ref().and_then(|endpoints| endpoints.metadata.node_id());
+        let (id, mut updates) = self.set_publisher(name, id);
+        updates.extend(id.zip(endpoints).map(|(id, endpoints)| Update::Endpoints(id, endpoints.published())));
+        updates
+    }
+
+    /// Records the change feed's changes to another node's NodeEndpoints object.
+    pub(super) fn take_change(&mut self, change: NodeChange<EndpointEntry>) -> Vec<Update> {
+        let (id, mut updates) = self.set_publisher(&change.name, change.id);
+        let Some(id) = id else { return updates };
+        let mut added = Vec::new();
+        for pod in change.pods {
+            match pod {
+                PodChange::Put(EndpointEntry { container, interface, endpoint }) => {
+                    added.push(Update::Endpoint(id, AttachmentKey { container, interface }, Some(endpoint)));
+                }
+                PodChange::Removed { container, interface } => {
+                    if let (Ok(container), Ok(interface)) = (container.parse(), interface.parse()) {
+                        updates.push(Update::Endpoint(id, AttachmentKey { container, interface }, None));
+                    }
+                }
+            }
+        }
+        // Removals come first, because a new pod may have the address of a removed one.
+        updates.extend(added);
+        updates
+    }
+
+    /// Records which node publishes a NodeEndpoints object. Returns that node if its pods count, and the update that removes the
+    /// pods of the previous one.
+    fn set_publisher(&mut self, name: &str, id: Option<NodeId>) -> (Option<NodeId>, Vec<Update>) {
         // Ignore an object with this node's ID: no other node may publish this node's pods.
         let id = id.filter(|id| *id != self.identity.id);
         let old = match id {
             Some(id) => self.endpoints.insert(name.into(), id),
             None => self.endpoints.remove(name),
         };
-        let gone = old.filter(|old| Some(*old) != id).map(|old| Update::Endpoints(old, BTreeMap::new()));
-        let all = id.zip(endpoints).map(|(id, endpoints)| Update::Endpoints(id, endpoints.published()));
-        gone.into_iter().chain(all).collect()
+        let Some(gone) = old.filter(|old| Some(*old) != id) else { return (id, Vec::new()) };
+        self.needs_list |= self.endpoints.values().any(|other| *other == gone);
+        (id, vec![Update::Endpoints(gone, BTreeMap::new())])
+    }
+
+    /// Returns true once if all NodeEndpoints must be listed again.
+    pub(super) fn take_needs_list(&mut self) -> bool {
+        std::mem::take(&mut self.needs_list)
+    }
+
+    /// Returns the names of the NodeEndpoints objects whose pods are known.
+    pub(super) fn publishers(&self) -> Vec<String> {
+        self.endpoints.keys().cloned().collect()
     }
 
     /// Returns the updates that remove the pods of all other nodes.

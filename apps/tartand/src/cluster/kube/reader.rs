@@ -16,11 +16,12 @@ use tartan_objects::apiserver::{
 };
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_services::{EndpointSlice, Service};
-use tartan_store_kube::{Event, KubeClient, RawValue, Resource};
-use tracing::warn;
+use tartan_store_kube::{Event, KubeClient, Pause, RawValue, Resource};
+use tracing::{info, warn};
 
 use crate::cluster::kube::api_servers::ApiServers;
 use crate::cluster::kube::backends::Backends;
+use crate::cluster::kube::change_feed::{Follower, Record};
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::load_balancer::Feed;
 use crate::cluster::kube::migration::{AttachedPod, Sharing, UnmigratedNodes, UnmigratedPods};
@@ -33,7 +34,7 @@ use crate::cluster::kube::twins::GroupMerger;
 use crate::cluster::kube::unreadable::Unreadable;
 use crate::cluster::kube::writer::{Follow, Write};
 use crate::cluster::kube::{acceptance, may_use_pod_cidrs, resources};
-use crate::cluster::{ClusterCommand, ClusterEvent, KubeFindings};
+use crate::cluster::{ClusterCommand, ClusterEvent, FeedStatus, KubeFindings};
 use crate::node::Identity;
 
 /// The names of the watches in [`Connection`] and in logs. Watches of user-written kinds use the kind's name instead.
@@ -42,6 +43,7 @@ const NETWORKS: &str = "ClusterNetworks";
 const STATES: &str = "NodeStates";
 const OWN_ENDPOINTS: &str = "the NodeEndpoints of this node";
 const ENDPOINTS: &str = "NodeEndpoints";
+const CHANGE_FEED: &str = "the change feed";
 const BLOCKS: &str = "AddressBlocks";
 const UNMIGRATED: &str = "Nodes that have not migrated";
 const UNMIGRATED_PODS: &str = "Pods of nodes that have not migrated";
@@ -89,6 +91,9 @@ pub(super) struct Reader {
     /// True if a version of the network `default` enforces policies.
     has_policy: bool,
     remote_pods: RemotePods,
+    change_feed: Follower,
+    /// Pauses the watch of all NodeEndpoints while the agent follows the change feed.
+    direct_watch: Pause,
     unmigrated_pods: UnmigratedPods,
     service_ranges: BTreeMap<String, Vec<Cidr>>,
     /// The addresses of each of the [`DNS_SERVICES`].
@@ -136,6 +141,8 @@ impl SharedReader {
                 sharing: None,
                 has_policy: false,
                 remote_pods: RemotePods::default(),
+                change_feed: Follower::default(),
+                direct_watch: Pause::default(),
                 unmigrated_pods: UnmigratedPods::default(),
                 service_ranges: BTreeMap::new(),
                 resolvers: BTreeMap::new(),
@@ -229,23 +236,36 @@ impl SharedReader {
     }
 
     /// Returns a function that starts a watch of all NodeEndpoints. The watch ends at its first event after the last use.
-    fn follow_remote_pods(&self) -> Follow {
+    fn follow_remote_pods(&self, pause: Pause) -> Follow {
         let reader = self.clone();
+        let report = move |event| reader.lock().take_remote_event(event);
+        let resource = resources::node_endpoints().paused_by(pause);
+        Box::new(move |client| client.watch(resource, parse::<NodeEndpoints>, report))
+    }
+
+    /// Returns a function that starts a watch of the change feed. The watch ends after that of all NodeEndpoints.
+    fn follow_change_feed(&self) -> Follow {
+        let reader = self.clone();
+        let read = |object: &RawValue| parse(object).ok().as_ref().and_then(Record::read);
         let report = move |event| {
-            let mut reader = reader.lock();
-            if reader.remote_pods.stop(Instant::now()) {
-                let updates = reader.nodes.forget_endpoints();
-                reader.update(updates);
-                reader.on_demand.remove(ENDPOINTS);
-                reader.end_list(ENDPOINTS);
+            let (mut reader, now) = (reader.lock(), Instant::now());
+            if !reader.remote_pods.is_watching() {
+                reader.change_feed.forget_config_map();
+                reader.on_demand.remove(CHANGE_FEED);
                 return false;
             }
-            if matches!(event, Event::Synced) {
-                reader.remote_pods.finish_list().into_iter().for_each(|change| reader.report(change));
+            match event {
+                Event::Put(_, record) => reader.change_feed.note_config_map(record, now),
+                Event::Deleted(_) => reader.change_feed.forget_config_map(),
+                // The feed is optional, and the RBAC rules of earlier releases forbid this watch.
+                Event::Failed(why) => reader.change_feed.note_failure(Some(why)),
+                Event::Synced => reader.change_feed.note_failure(None),
+                Event::Lost(_) | Event::Progress(_) | Event::Listed => {}
             }
-            reader.take_parsed(ENDPOINTS, event, Reader::take_remote_endpoints)
+            reader.apply_change_feed(now);
+            reader.connection.is_open()
         };
-        Box::new(move |client| client.watch(resources::node_endpoints(), parse::<NodeEndpoints>, report))
+        Box::new(move |client| client.watch(resources::change_feed(), read, report))
     }
 
     /// Returns a function that starts a watch of all Pods. The watch ends when the last node has migrated.
@@ -335,6 +355,7 @@ impl Reader {
             Event::Failed(why) => self.connection.set_failure(part, Some(why)),
             Event::Synced if part == NODE && self.node.is_none() => self.report_missing_node(),
             Event::Synced => self.end_list(part),
+            Event::Progress(_) | Event::Listed => {}
         }
         self.flush_load_balancers();
         self.connection.is_open()
@@ -506,6 +527,59 @@ impl Reader {
         self.note_sources();
     }
 
+    /// Handles an event of the watch of all NodeEndpoints. Returns false if the watch must end.
+    fn take_remote_event(&mut self, event: Event<Result<NodeEndpoints, String>>) -> bool {
+        let now = Instant::now();
+        if self.remote_pods.stop(now) {
+            let updates = self.nodes.forget_endpoints();
+            self.update(updates);
+            self.change_feed.start_over();
+            self.change_feed.forget_config_map();
+            self.on_demand.remove(ENDPOINTS);
+            self.end_list(ENDPOINTS);
+            return false;
+        }
+        let is_listed = self.remote_pods.is_listed();
+        match &event {
+            Event::Put(name, object) => self.change_feed.note_direct(name, object.is_ok(), is_listed, now),
+            Event::Deleted(name) => self.change_feed.note_direct(name, true, is_listed, now),
+            Event::Synced => {
+                self.remote_pods.finish_list().into_iter().for_each(|change| self.report(change))
+            }
+            Event::Progress(_) if self.nodes.take_needs_list() => {
+                self.change_feed.start_over();
+                self.direct_watch.end(None, self.nodes.publishers());
+            }
+            Event::Progress(version) => {
+                if self.change_feed.begin(*version, now) {
+                    info!("following the change feed");
+                    self.direct_watch.begin();
+                }
+                self.apply_change_feed(now);
+            }
+            Event::Lost(_) | Event::Failed(_) | Event::Listed => {}
+        }
+        self.take_parsed(ENDPOINTS, event, Reader::take_remote_endpoints)
+    }
+
+    /// Applies the change feed's new changes, or resumes the watch of all NodeEndpoints if the feed cannot be used.
+    fn apply_change_feed(&mut self, now: Instant) {
+        if let Some(version) = self.change_feed.end_if_unusable(now) {
+            info!("watching all NodeEndpoints instead of the change feed");
+            self.direct_watch.end(Some(version), self.nodes.publishers());
+        }
+        for change in self.change_feed.take_changes() {
+            if change.name != self.name {
+                let updates = self.nodes.take_change(change);
+                self.update(updates);
+            }
+        }
+    }
+
+    pub(super) fn change_feed_status(&self) -> FeedStatus {
+        self.change_feed.status(self.nodes.count(), Instant::now())
+    }
+
     fn take_remote_endpoints(&mut self, name: &str, endpoints: Option<NodeEndpoints>) {
         if name != self.name {
             let updates = self.nodes.take_endpoints(name, endpoints);
@@ -522,12 +596,21 @@ impl Reader {
 
     /// Starts the watch of other nodes' pods if it is needed and not running.
     fn watch_remote_pods(&mut self) {
-        if self.remote_pods.start(Instant::now()) {
-            self.follow_on_demand(ENDPOINTS, SharedReader::follow_remote_pods);
+        if !self.remote_pods.start(Instant::now()) {
+            return;
         }
+        let pause = Pause::default();
+        self.direct_watch = pause.clone();
+        self.follow_on_demand(ENDPOINTS, |reader| reader.follow_remote_pods(pause));
+        self.follow_on_demand(CHANGE_FEED, SharedReader::follow_change_feed);
+        // The initial sync does not need the feed.
+        self.pending.remove(CHANGE_FEED);
     }
 
     fn take_own_endpoints(&mut self, _: &str, endpoints: Option<NodeEndpoints>) {
+        if let Some(version) = endpoints.as_ref().and_then(|it| it.metadata.resource_version.parse().ok()) {
+            self.change_feed.note_own_change(version, Instant::now());
+        }
         // During the initial sync, report what the previous agent published, for comparison with the current pods.
         if let Some(endpoints) = endpoints.clone().filter(|_| !self.is_synced) {
             let id = self.nodes.own_id();
@@ -839,8 +922,8 @@ mod tests {
             reader.lock().take_network("default", serde_json::from_str(&text).unwrap());
             tasks.try_iter().filter(|task| matches!(task, Write::Follow(_))).count()
         };
-        // The first watch is for remote pods.
-        assert_eq!([false, true, true].map(followed), [1, 1, 0]);
+        // The first two watches are for remote pods.
+        assert_eq!([false, true, true].map(followed), [2, 1, 0]);
         assert!(reader.lock().pending.contains(MESH_SERVICES), "the initial sync waits for them");
     }
 

@@ -69,6 +69,10 @@ impl RemotePods {
         !self.is_watching
     }
 
+    pub(super) fn is_watching(&self) -> bool {
+        self.is_watching
+    }
+
     pub(super) fn is_listed(&self) -> bool {
         self.is_listed
     }

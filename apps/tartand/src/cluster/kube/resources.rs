@@ -110,6 +110,12 @@ pub(super) fn node_endpoints() -> Resource {
     Resource::custom(TARTAN, "nodeendpoints")
 }
 
+/// The ConfigMap of the change feed.
+pub(super) fn change_feed() -> Resource {
+    let config_maps = Resource::builtin(CORE, "configmaps").in_namespace("tartan-system");
+    config_maps.with_field("metadata.name", super::change_feed::NAME)
+}
+
 pub(super) fn address_blocks() -> Resource {
     Resource::custom(TARTAN, "addressblocks")
 }

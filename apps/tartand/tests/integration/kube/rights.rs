@@ -159,6 +159,7 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         let containers = json!([{"name": "web", "image": "web"}]);
         let pod = json!({"spec": {"nodeName": "n-1", "containers": containers}});
         server.put("/api/v1/namespaces/default/pods/web", pod);
+        server.put("/api/v1/namespaces/tartan-system/configmaps/tartan-change-feed", json!({}));
         claim_block(&server, 9, "other");
         let site = Site::new(server.kubeconfig(), "n".into());
         // Discard the requests so far, which came from the test and not from the agent.

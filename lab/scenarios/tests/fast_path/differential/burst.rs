@@ -25,7 +25,7 @@ pub(super) struct Outcome {
     reached: Vec<String>,
     /// The hosts that received packets with a congestion mark.
     congested: Vec<String>,
-    /// True if the data was readable between the nodes.
+    /// True if the data was readable between the nodes. Not recorded for connections with ECN.
     pub(super) is_readable: bool,
 }
 
@@ -44,7 +44,8 @@ pub(super) fn run(cluster: &Cluster, burst: Burst, earlier: usize) -> Outcome {
     if uses_ecn {
         client.run("echo 1 >/proc/sys/net/ipv4/tcp_ecn");
     }
-    let tap = cluster.wire.tap("port0");
+    // A VXLAN device drops the congestion mark of a packet while a capture still holds a clone of it.
+    let tap = if uses_ecn { None } else { Some(cluster.wire.tap("port0")) };
     let before: Vec<_> = hosts.iter().map(|host| counters(host)).collect();
     let timeout: Duration = if is_cut { MAX_DELAY } else { TIMEOUT };
     let mut connections = Vec::new();
@@ -55,7 +56,7 @@ pub(super) fn run(cluster: &Cluster, burst: Burst, earlier: usize) -> Outcome {
         let served = listeners.serve(socket, address, size, timeout);
         connections.push(served.map(|(server, seen)| [server.name.clone(), cluster.name_of(seen)]));
     }
-    let is_readable = !tap.frames_with(MARKER).is_empty();
+    let is_readable = tap.is_some_and(|tap| !tap.frames_with(MARKER).is_empty());
     let mut outcome = Outcome { connections, reached: Vec::new(), congested: Vec::new(), is_readable };
     for (host, [segments, marks]) in hosts.iter().zip(before) {
         let after = counters(host);

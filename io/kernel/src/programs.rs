@@ -73,9 +73,11 @@ impl Programs {
         // An error here matters only if attaching the program fails too.
         let qdisc = tc::ensure_clsact(requests, index);
         self.guards.guard(index).inspect_err(|_| {
-            tracing::warn!(
-                "cannot enable anti-spoofing on {link}; the request for its qdisc returned {qdisc:?}"
-            );
+            if !is_gone(link, index) {
+                tracing::warn!(
+                    "cannot enable anti-spoofing on {link}; the request for its qdisc returned {qdisc:?}"
+                );
+            }
         })
     }
 

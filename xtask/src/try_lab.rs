@@ -197,16 +197,16 @@ mod tests {
         );
     }
 
-    /// `cargo xtask try` builds the agent without the `kubernetes` store. No CI step does that, so check that only one file
-    /// refers to the store.
+    /// `cargo xtask try` builds the agent without the `kubernetes` store. No CI step does that, so check that only the
+    /// two files with a `cfg` attribute for it refer to the store.
     #[test]
-    fn only_backend_startup_refers_to_the_kubernetes_store() {
+    fn only_startup_code_refers_to_the_kubernetes_store() {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../apps/tartand/src");
         let words = ["-rlE", "--exclude-dir=kube", "tartan_store_kube|(cluster|super)::kube", "."];
-        assert_eq!(
-            run::captured(&mut run::command("grep", &sources, &words)).unwrap().trim(),
-            "./cluster/start.rs"
-        );
+        let found = run::captured(&mut run::command("grep", &sources, &words)).unwrap();
+        let mut files: Vec<&str> = found.lines().collect();
+        files.sort_unstable();
+        assert_eq!(files, ["./cluster/start.rs", "./program.rs"]);
     }
 
     #[test]

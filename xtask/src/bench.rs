@@ -115,7 +115,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
 fn compare_networks(root: &Path, file: &Path, machine: &str) -> Result<()> {
     let programs = Target::NATIVE.build(root)?;
     let mut command = run::cargo(root, &["test", "--workspace", OPTIMIZED, "--test", "traffic"]);
-    command.args(["--", "--ignored", "--nocapture", "other_networks::"]);
+    command.args(["--", "--ignored", "--nocapture", "--test-threads=1", "other_networks::"]);
     command.env("TARTAN_PROGRAMS", programs).env("TARTAN_BENCH_NETWORKS", file);
     let mut tables = Tables::default();
     run::streamed(&mut command, |line| tables.see(line))?;

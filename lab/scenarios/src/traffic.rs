@@ -207,28 +207,22 @@ impl Way {
         quantile(&mut times, 0.5) * 1e3
     }
 
-    /// Returns the median time to establish a TCP connection, in microseconds.
+    /// Returns the median time to establish a TCP connection, in microseconds. One thread drives both ends.
     pub fn connect(&self) -> f64 {
-        let (listener, to) = self.listen();
-        let accepting = on_core(CORE, move || {
-            for _ in 0..CONNECTIONS {
-                // Wait until the client closes the connection with a reset.
-                let _ = listener.accept().expect("a connection").0.read(&mut [0]);
-            }
-        });
-        let from = self.from.clone();
-        let times = on_core(CORE, move || {
-            let timed = |_| {
-                let start = Instant::now();
-                let stream = TcpStream::connect(to).expect("to connect");
-                let time = start.elapsed();
+        let ((listener, to), from) = (self.listen(), self.from.clone());
+        let timed = move |_| {
+            let start = Instant::now();
+            let client = TcpStream::connect(to).expect("to connect");
+            let time = start.elapsed();
+            // Accept first. With a userspace tunnel, another core sends the handshake's last packet, and a reset could overtake it.
+            let server = listener.accept().expect("a connection").0;
+            for stream in [client, server] {
                 reset_at_close(&stream);
-                time
-            };
-            inside(&from, || (0..CONNECTIONS).map(timed).collect())
-        });
+            }
+            time
+        };
+        let times = on_core(CORE, move || inside(&from, || (0..CONNECTIONS).map(timed).collect()));
         let mut times: Vec<Duration> = times.join().expect("connections");
-        accepting.join().expect("a listener");
         quantile(&mut times, 0.5) * 1e3
     }
 

@@ -16,12 +16,14 @@ const NODES: [&str; 2] = ["n1", "n2"];
 const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: pods}, \
                       spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}";
 
-/// Starts a lab with one pod on each of two nodes, and a policy that isolates the pods.
+/// Starts a lab with one pod on each of two nodes. A policy isolates the pods, if the preset enforces policies.
 pub(crate) fn isolated_pods(name: &str, family: Family, flags: &[&str]) -> Lab {
     let word = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
     let size = ["--nodes", "2", "--pods", "1", "--family", word, "--underlay", "ipv4"];
     let lab = Lab::beside(name, &[&size, flags].concat());
-    apply(&lab, POLICY);
+    if !flags.contains(&"flannel") {
+        apply(&lab, POLICY);
+    }
     lab
 }
 

@@ -78,7 +78,7 @@ fn compare() {
         "Pod traffic",
         &format!(
             "Traffic between pods on two nodes, relative to IPv4 traffic between two hosts in the same round (median of {ROUNDS} \
-             rounds). Tartan has an IPv4 underlay and default settings, which include the flow log. In `canal` and `calico`, a policy \
+             rounds). Tartan has an IPv4 underlay and default settings, which include the flow log. Except in `flannel`, a policy \
              isolates the pods. Tartan's nodes have a model of kube-proxy's rules for {SERVICES} Services only where the row says so."
         ),
     );

@@ -202,6 +202,10 @@ impl Bench<'_> {
 
     fn measure_kube_proxy(&self, mode: &str) -> Figures {
         self.cluster.edit_network(&json!({"services": false}));
+        // kube-proxy must start on a node without rules. The agents hold a change that stops all Services, until it is confirmed.
+        let network = self.cluster.json(&["get", "clusternetwork", "default"]);
+        let confirmation = format!("tartan.dev/confirm={}", network["metadata"]["generation"]);
+        self.cluster.ok(&["annotate", "--overwrite", "clusternetwork", "default", &confirmation]);
         for node in self.cluster.all_nodes() {
             wait_until("Tartan's table is gone", TIMEOUT, || {
                 !node.shell("nft list tables").unwrap().contains("tartan.services")

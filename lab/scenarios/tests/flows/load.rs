@@ -99,17 +99,28 @@ fn memory_is_bounded_and_lost_events_are_counted() {
     assert!(reported >= after, "{note}");
 }
 
-/// Returns the median of `measure` with the flow log off, on, and off again as a control. The three settings take turns.
-fn compare(bed: &Testbed, rounds: usize, mut measure: impl FnMut() -> Vec<Duration>) -> [f64; 3] {
-    let mut samples: [Vec<Duration>; 3] = Default::default();
-    for turn in 0..3 * rounds {
-        let index = (turn + turn / 3) % 3;
-        set(&bed.lab, "flowLog", index == 1);
-        ["n1", "n2"].into_iter().for_each(|node| flush_conntrack(&bed.lab, node));
-        thread::sleep(Duration::from_millis(300));
-        samples[index].extend(measure());
+/// Measures with the flow log off, on, and off again as a control. Returns the last two relative to the first.
+///
+/// The machine's speed changes within seconds, so the settings take turns, and each result is the median of the rounds' ratios.
+fn compare(bed: &Testbed, rounds: usize, mut measure: impl FnMut() -> Vec<Duration>) -> [f64; 2] {
+    let mut ratios: [Vec<f64>; 2] = Default::default();
+    for round in 0..rounds {
+        let mut medians = [0.0; 3];
+        for turn in 0..3 {
+            let index = (round + turn) % 3;
+            set(&bed.lab, "flowLog", index == 1);
+            ["n1", "n2"].into_iter().for_each(|node| flush_conntrack(&bed.lab, node));
+            thread::sleep(Duration::from_millis(300));
+            medians[index] = figures::quantile(&mut measure(), 0.5);
+        }
+        let [off, on, control] = medians;
+        ratios[0].push(on / off);
+        ratios[1].push(control / off);
     }
-    samples.map(|mut times| figures::quantile(&mut times, 0.5))
+    ratios.map(|mut values| {
+        values.sort_by(f64::total_cmp);
+        values[values.len() / 2]
+    })
 }
 
 fn timed(count: usize, mut run: impl FnMut()) -> Vec<Duration> {
@@ -127,7 +138,7 @@ fn cost_of_the_flow_log() {
     let bed = Testbed::new("--preset canal");
     let container = Container::make(&bed.lab, "n1", 1);
     let mut rate: f64 = 0.0;
-    let add = compare(&bed, 4, || {
+    let add = compare(&bed, 5, || {
         let add_and_delete = |_| {
             let (run, time) = container.call("ADD");
             run.ok();
@@ -140,8 +151,8 @@ fn cost_of_the_flow_log() {
         times
     });
     let server = bed.server(Family::Ipv4);
-    let connect = compare(&bed, 12, || bed.in_client(|| timed(5000, || _ = flood(&bed, |count| count == 1))));
-    let round_trip = compare(&bed, 12, || {
+    let connect = compare(&bed, 15, || bed.in_client(|| timed(5000, || _ = flood(&bed, |count| count == 1))));
+    let round_trip = compare(&bed, 15, || {
         bed.in_client(|| {
             let ((mut client, mut server), mut byte) = (bed.connect(0, server), [0]);
             timed(20_000, || {
@@ -151,17 +162,17 @@ fn cost_of_the_flow_log() {
         })
     });
     let setup = format!(
-        "Preset `canal` with the fast path, two nodes. Each figure is the p50 with `flowLog: true` divided by that with `false`; the \
-         settings take turns. One thread is both client and server. During ADD it opens up to {rate:.0} connections a second."
+        "Preset `canal` with the fast path, two nodes. Each figure is the p50 with `flowLog: true` divided by that with `false` \
+         in the same round (median of 5 or 15 rounds). One thread is both client and server. During ADD it opens up to {rate:.0} connections a second."
     );
     figures::table("The flow log", &setup);
-    for (what, [off, on, control], limit) in [
+    for (what, [on, control], limit) in [
         ("CNI ADD while one core opens connections ↓", add, 2.0),
         ("TCP connect, accept and reset ↓", connect, 1.05),
         ("Round trip on an established connection ↓", round_trip, 1.02),
     ] {
-        let figure = format!("{:.2} (A/A control: {:.2})", on / off, control / off);
-        figures::row(what, &figure, &figures::aim(&format!("≤ {limit}"), on / off <= limit));
+        let figure = format!("{on:.2} (A/A control: {control:.2})");
+        figures::row(what, &figure, &figures::aim(&format!("≤ {limit}"), on <= limit));
     }
     println!("BENCH-END");
 }

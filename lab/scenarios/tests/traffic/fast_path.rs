@@ -45,10 +45,13 @@ fn compare() {
         "Pod traffic",
         &format!(
             "Traffic between pods on two nodes over an IPv4 underlay, relative to IPv4 traffic between the hosts in the same round \
-             (median of {ROUNDS} rounds). Tartan has default settings, and a policy isolates the pods. A stand-in imitates another \
-             product, which was not measured itself. The stand-ins for Canal and Calico have the product's data path, conntrack, and a \
-             model of its iptables rules with one policy. Their nodes and Tartan's nodes have kube-proxy's rules for {SERVICES} Services. All these rules exist for both address families. The bare stand-ins have no rules, \
-             no conntrack and no anti-spoofing. Routes are measured with IPv4 only. The CPU time per GB is that of the whole machine."
+             (median of {ROUNDS} rounds). Tartan has default settings, and a policy isolates the pods. Routes are measured with IPv4 \
+             only. The CPU time per GB is that of the whole machine.\n\n\
+             A stand-in imitates another product, which was not measured itself. The stand-ins for Canal and Calico have the \
+             product's data path, conntrack, and a model of its iptables rules with one policy. The bare stand-ins have no rules, no \
+             conntrack and no anti-spoofing.\n\n\
+             The nodes of Tartan and of the stand-ins for Canal and Calico have kube-proxy's rules for {SERVICES} Services. All rules \
+             exist for both address families."
         ),
     );
     for (family, word) in [(Family::Ipv4, "ipv4"), (Family::Ipv6, "ipv6")] {

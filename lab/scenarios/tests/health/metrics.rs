@@ -30,8 +30,11 @@ spec: {selector: all(), types: [Egress]}
 const SEGMENT_METRIC: &str = "tartan_address_conflicts";
 /// A metric that the `flows` suite tests, because events are lost only in a flood of connections.
 const FLOOD_METRIC: &str = "tartan_flow_log_lost_events_total";
+/// The metrics that exist only in Kubernetes, where the tests of the change feed read them.
+const KUBERNETES_METRICS: [&str; 2] = ["tartan_change_feed_active", "tartan_remote_pod_events_total"];
 
-/// Returns the metrics that every node exposes. It omits those of BGP, the sleeve, the mesh and the proxy authorizer.
+/// Returns the metrics that every node exposes. It omits those of BGP, the sleeve, the mesh, the proxy authorizer and
+/// Kubernetes.
 fn common_metrics() -> BTreeMap<String, String> {
     let parts = ["tartan_bgp_", "tartan_sleeve_", "tartan_mesh_", "tartan_authorizer_"];
     // The metrics per workload pair need `flow_metrics`, and are tested by the `flows` suite.
@@ -39,7 +42,11 @@ fn common_metrics() -> BTreeMap<String, String> {
         name.starts_with("tartan_flow_")
             && ["_connections_total", "_bytes_total"].iter().any(|end| name.ends_with(end))
     };
-    let is_of_some = |name: &str| parts.iter().any(|part| name.starts_with(part)) || is_of_pairs(name);
+    let is_of_some = |name: &str| {
+        parts.iter().any(|part| name.starts_with(part))
+            || is_of_pairs(name)
+            || KUBERNETES_METRICS.contains(&name)
+    };
     reference().into_iter().filter(|(name, _)| !is_of_some(name)).collect()
 }
 

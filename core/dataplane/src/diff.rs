@@ -154,7 +154,8 @@ impl<'a> Comparison<'a> {
             | Row::Qdisc(_)
             | Row::Fdb(_)
             | Row::PortMac(_)
-            | Row::Flood(_) => false,
+            | Row::Flood(_)
+            | Row::RoutingRule(_) => false,
         };
         goes && row.links().any(|link| self.lowered.contains(link))
     }
@@ -193,7 +194,8 @@ impl<'a> Comparison<'a> {
             Key::PortMac(..) => 12,
             Key::Flood(..) => 13,
             Key::Neighbor(..) => 14,
-            Key::Route(..) => 15,
+            Key::Route(_) => 15,
+            Key::RoutingRule(_) => 16,
         }
     }
 

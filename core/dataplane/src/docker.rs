@@ -35,8 +35,26 @@ impl DockerHost {
     }
 
     /// Returns the chains that mark connections to Services, which can enter and leave by the uplink. `matches` identify them.
-    pub(crate) fn service_chains(&self, matches: impl Iterator<Item = Rule>) -> [Chain; 4] {
+    pub(crate) fn service_chains(&self, matches: impl Iterator<Item = Rule>) -> Vec<Chain> {
         let entries = matches.map(|rule| [rule, vec![goto("passing_from")]].concat());
+        let mut chains = Vec::from(self.transit_chains());
+        chains.push(Chain::new("translated", entries.collect()));
+        let is_dnat = vec![vec![Statement::IsDnat, goto("translated")]];
+        chains.push(Chain::filter("passing", Hook::Forward, GUARDS, is_dnat));
+        chains
+    }
+
+    /// Returns the chains that mark the connections of an egress gateway, which can also enter and leave by the uplink.
+    pub(crate) fn egress_chains(&self, matches: Vec<Rule>) -> Vec<Chain> {
+        let entries = matches.into_iter().map(|rule| [rule, vec![goto("passing_from")]].concat());
+        let mut chains = Vec::from(self.transit_chains());
+        chains.push(Chain::filter("passing", Hook::Forward, GUARDS, entries.collect()));
+        chains
+    }
+
+    /// Returns the chain `passing_from` and its successor. They mark a packet unless one of its links is another program's
+    /// local bridge.
+    fn transit_chains(&self) -> [Chain; 2] {
         let uplinks = self
             .uplink_bridges
             .iter()
@@ -45,13 +63,6 @@ impl DockerHost {
         [
             Chain::new("passing_to", self.marking(Field::Oifname, Field::Oifkind)),
             Chain::new("passing_from", uplinks.chain(others).collect()),
-            Chain::new("translated", entries.collect()),
-            Chain::filter(
-                "passing",
-                Hook::Forward,
-                GUARDS,
-                vec![vec![Statement::IsDnat, goto("translated")]],
-            ),
         ]
     }
 

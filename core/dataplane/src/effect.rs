@@ -53,7 +53,8 @@ impl KernelState {
             | Row::Qdisc(_)
             | Row::Fdb(_)
             | Row::PortMac(_)
-            | Row::Flood(_) => false,
+            | Row::Flood(_)
+            | Row::RoutingRule(_) => false,
         });
     }
 
@@ -190,6 +191,7 @@ fn family_of(row: &Row) -> Option<Family> {
         | Row::Qdisc(_)
         | Row::Fdb(_)
         | Row::PortMac(_)
-        | Row::Flood(_) => None,
+        | Row::Flood(_)
+        | Row::RoutingRule(_) => None,
     }
 }

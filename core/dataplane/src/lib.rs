@@ -11,6 +11,7 @@ mod denial;
 mod diff;
 mod docker;
 mod effect;
+pub mod egress;
 mod esp;
 mod fast_path;
 pub mod firewall;
@@ -28,6 +29,7 @@ mod querier;
 mod reason;
 pub mod reserved;
 mod route;
+mod routing_rule;
 mod row;
 mod rows;
 mod ruleset;
@@ -54,7 +56,8 @@ pub use kernel_state::{ForeignLink, KernelState, Notice};
 pub use nftables::Element;
 pub use ownership::{NetnsRole, Refusal, RefusalReason, guard};
 pub use reason::{Reason, reasons};
-pub use route::{NextHop, NextHops, Route, RouteKind};
+pub use route::{NextHop, NextHops, Route, RouteKey, RouteKind, RouteTable};
+pub use routing_rule::RoutingRule;
 pub use row::{
     Address, Fdb, Flood, Key, Link, LinkKind, Neighbor, NetnsToken, Peer, PortMac, Qdisc, Row, Scope, Sysctl,
     SysctlKey, TABLES,

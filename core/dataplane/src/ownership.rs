@@ -137,8 +137,8 @@ impl Checker<'_> {
         }
         match row {
             Row::Xfrm(xfrm) => self.check_xfrm(xfrm),
-            Row::Route(Route { dst, kind: RouteKind::Via { next_hops }, .. }) => {
-                next_hops.iter().try_for_each(|hop| self.check_next_hop(*dst, hop))
+            Row::Route(route @ Route { kind: RouteKind::Via { next_hops }, .. }) => {
+                next_hops.iter().try_for_each(|hop| self.check_next_hop(route, hop))
             }
             Row::Route(Route { metric: metric::SERVICES, kind: RouteKind::Link { .. }, .. }) => Ok(()),
             Row::Address(Address { link, address, .. })
@@ -174,12 +174,13 @@ impl Checker<'_> {
         Err(RefusalReason::WideXfrm { row: row.clone() })
     }
 
-    /// Checks a next hop. It may be on a foreign link, because routes to a peer's pods can use the uplink.
-    fn check_next_hop(&self, dst: Cidr, hop: &NextHop) -> Result<(), RefusalReason> {
+    /// Checks a next hop. It may be on a foreign link, because routes to a peer's pods can use the uplink. Only
+    /// the main table carries node-to-node traffic.
+    fn check_next_hop(&self, route: &Route, hop: &NextHop) -> Result<(), RefusalReason> {
         let is_by_foreign = self.role == NetnsRole::Node && self.have.foreign.contains_key(&hop.link);
         match hop.gateway {
-            gateway if is_by_foreign && dst.contains(gateway) => {
-                Err(RefusalReason::OverNextHop { dst, gateway })
+            gateway if is_by_foreign && route.table.is_main() && route.dst.contains(gateway) => {
+                Err(RefusalReason::OverNextHop { dst: route.dst, gateway })
             }
             _ if is_by_foreign => Ok(()),
             _ => self.check_link(&hop.link),
@@ -198,6 +199,8 @@ impl Checker<'_> {
         match row {
             // Another program's default route through one of Tartan's links is not the node's real default route.
             Row::Route(Route { kind: RouteKind::Foreign { .. }, .. }) => Ok(()),
+            // Only the marked packets of single pods use the other tables.
+            Row::Route(route) if !route.table.is_main() => Ok(()),
             Row::Route(route) if self.role == NetnsRole::Node && route.dst.length() == 0 => {
                 Err(RefusalReason::DefaultRoute)
             }

@@ -1,5 +1,10 @@
-//! The numbers that Tartan takes from spaces which it shares with other programs: mark bits, netfilter hook priorities
-//! and route metrics. `docs/reference` promises the ranges.
+//! The numbers that Tartan takes from spaces which it shares with other programs: mark bits, netfilter hook priorities,
+//! route metrics, routing rules and routing tables. `docs/reference` promises the ranges.
+
+use std::ops::RangeInclusive;
+
+/// The priorities of Tartan's routing rules, and the IDs of its routing tables.
+pub const ROUTING: RangeInclusive<u32> = 8400..=8499;
 
 /// Bits of the packet mark and of the conntrack mark.
 pub mod mark {
@@ -13,6 +18,8 @@ pub mod mark {
     pub const TIER_ALLOWED: u32 = 0x0800_0000;
     /// The frame is not addressed to its receiver, and its priority holds the receiver's tag.
     pub const STRAY: u32 = 0x1000_0000;
+    /// The packet must leave the cluster through an egress gateway.
+    pub const EGRESS: u32 = 0x2000_0000;
 
     /// The bits of the conntrack mark that hold the generation number of the policies.
     pub const EPOCH: u32 = 0x7fff_0000;
@@ -43,6 +50,8 @@ pub mod priority {
     pub const HOST_PORTS: i32 = -99;
     /// Handles connections to Service addresses that no DNAT rule has taken.
     pub const UNUSED_SERVICES: i32 = -95;
+    /// Marks packets for an egress gateway once DNAT has settled their destination.
+    pub const EGRESS_STEERING: i32 = -90;
     pub const HOST_POLICY_FORWARD: i32 = -10;
     pub const BEFORE_FIREWALLS: i32 = -5;
     pub const POD_POLICY: i32 = 0;
@@ -51,6 +60,9 @@ pub mod priority {
     /// registered last would run first.
     pub const AFTER_BRIDGE_NETFILTER: i32 = 1;
     pub const HOST_POLICY_OUTPUT: i32 = 10;
+    pub const EGRESS_BEFORE_NAT: i32 = 80;
+    /// An egress gateway's SNAT takes precedence over all masquerading.
+    pub const EGRESS_SOURCE_NAT: i32 = 90;
     /// Decides whether a connection to a Service is masqueraded, before other rules can.
     pub const SERVICE_SOURCE_NAT: i32 = 95;
     /// Masquerading has kube-proxy's priority. Whichever translates a connection first chooses the same
@@ -63,6 +75,8 @@ pub mod priority {
     pub const HOST_POLICY_INPUT: i32 = 120;
     /// Takes DNS answers after NAT has restored the address that the pod asked.
     pub const LOOKUP_ANSWERS: i32 = 200;
+    /// Checks the source of packets for an egress gateway after all NAT.
+    pub const EGRESS_GUARD: i32 = 300;
     /// Changes the port of DNS queries after every filter has seen port 53.
     pub const NAME_SERVER_QUERIES: i32 = 1000;
 }

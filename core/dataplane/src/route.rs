@@ -9,7 +9,9 @@ use std::ops::Deref;
 use serde::Serialize;
 use tartan_model::{Cidr, Family, IfName, Mtu};
 
-/// A route in the main routing table, with Tartan's protocol number.
+use crate::reserved::ROUTING;
+
+/// A route with Tartan's protocol number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Route {
     pub dst: Cidr,
@@ -22,6 +24,39 @@ pub struct Route {
     /// the packet is being forwarded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<Mtu>,
+    // In JSON, `table` is the kind of the row.
+    #[serde(rename = "routing_table", skip_serializing_if = "RouteTable::is_main")]
+    pub table: RouteTable,
+}
+
+/// The properties that identify a route in the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub struct RouteKey {
+    pub dst: Cidr,
+    pub metric: u32,
+    pub table: RouteTable,
+}
+
+/// A routing table that Tartan writes to: the main table, or one of those that are reserved for Tartan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub struct RouteTable(u32);
+
+impl RouteTable {
+    /// The main table (linux/rtnetlink.h, `RT_TABLE_MAIN`).
+    pub const MAIN: RouteTable = RouteTable(254);
+
+    /// Returns the table with this ID, or `None` if Tartan never writes to it.
+    pub fn new(id: u32) -> Option<RouteTable> {
+        if id == RouteTable::MAIN.0 || ROUTING.contains(&id) { Some(RouteTable(id)) } else { None }
+    }
+
+    pub const fn id(self) -> u32 {
+        self.0
+    }
+
+    pub fn is_main(&self) -> bool {
+        *self == RouteTable::MAIN
+    }
 }
 
 /// The target of a route.
@@ -58,6 +93,12 @@ pub struct NextHop {
 pub struct NextHops(Box<[NextHop]>);
 
 impl Route {
+    /// Returns a route in the main table with the default metric.
+    pub fn new(dst: Cidr, kind: RouteKind) -> Route {
+        let metric = Route::default_metric(dst.family());
+        Route { dst, metric, kind, source: None, mtu: None, table: RouteTable::MAIN }
+    }
+
     /// Returns a route with the default metric through one next hop.
     pub fn via(dst: Cidr, gateway: IpAddr, link: &IfName, source: Option<IpAddr>) -> Route {
         Route { kind: RouteKind::via(gateway, link.clone()), ..Route::onto(dst, link, source) }
@@ -65,8 +106,11 @@ impl Route {
 
     /// Returns a route with the default metric directly onto a link.
     pub fn onto(dst: Cidr, link: &IfName, source: Option<IpAddr>) -> Route {
-        let kind = RouteKind::Link { link: link.clone() };
-        Route { dst, metric: Route::default_metric(dst.family()), kind, source, mtu: None }
+        Route { source, ..Route::new(dst, RouteKind::Link { link: link.clone() }) }
+    }
+
+    pub const fn key(&self) -> RouteKey {
+        RouteKey { dst: self.dst, metric: self.metric, table: self.table }
     }
 
     /// Returns the kernel's default metric: 0 for IPv4, 1024 for IPv6 (`IP6_RT_PRIO_USER`).
@@ -169,6 +213,9 @@ impl fmt::Display for Route {
         }
         if let [only] = self.next_hops() {
             write!(f, " {} onlink", self.hop(only))?;
+        }
+        if !self.table.is_main() {
+            write!(f, " table {}", self.table.id())?;
         }
         if let Some(source) = self.source {
             write!(f, " src {source}")?;

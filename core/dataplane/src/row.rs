@@ -4,10 +4,10 @@ use std::fmt;
 use std::net::IpAddr;
 
 use serde::Serialize;
-use tartan_model::{Cidr, IfName, InterfaceAddress, Mac, Mtu, Vni};
+use tartan_model::{IfName, InterfaceAddress, Mac, Mtu, Vni};
 
 use crate::policy::{PolicyKey, PolicyRow};
-use crate::{Element, Route, Ruleset, XfrmKey, XfrmRow};
+use crate::{Element, Route, RouteKey, RoutingRule, Ruleset, XfrmKey, XfrmRow};
 
 /// A fully specified kernel object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -35,8 +35,9 @@ pub enum Row {
     Flood(Flood),
     /// A permanent neighbour entry.
     Neighbor(Neighbor),
-    /// A route of the main table.
     Route(Route),
+    #[serde(rename = "rule")]
+    RoutingRule(RoutingRule),
 }
 
 /// The unique identifier of a kernel object. The variants are in creation order: an object depends only on objects of
@@ -58,14 +59,14 @@ pub enum Key {
     /// The VXLAN device and the outer destination address.
     Flood(IfName, IpAddr),
     Neighbor(IfName, IpAddr),
-    /// The route's destination and metric.
-    Route(Cidr, u32),
+    Route(RouteKey),
+    RoutingRule(RoutingRule),
 }
 
 /// The names of all kinds of kernel objects, as [`Key::table`] returns them.
-pub const TABLES: [&str; 13] = [
+pub const TABLES: [&str; 14] = [
     "ruleset", "element", "policy", "xfrm", "sysctl", "link", "qdisc", "address", "fdb", "portmac", "flood",
-    "neighbor", "route",
+    "neighbor", "route", "rule",
 ];
 
 impl Key {
@@ -84,7 +85,8 @@ impl Key {
             Key::PortMac(..) => "portmac",
             Key::Flood(..) => "flood",
             Key::Neighbor(..) => "neighbor",
-            Key::Route(..) => "route",
+            Key::Route(_) => "route",
+            Key::RoutingRule(_) => "rule",
         }
     }
 }
@@ -416,20 +418,24 @@ impl Row {
             Row::PortMac(row) => Key::PortMac(row.bridge.clone(), row.mac),
             Row::Flood(row) => Key::Flood(row.link.clone(), row.dst),
             Row::Neighbor(row) => Key::Neighbor(row.link.clone(), row.address),
-            Row::Route(row) => Key::Route(row.dst, row.metric),
+            Row::Route(row) => Key::Route(row.key()),
+            Row::RoutingRule(row) => Key::RoutingRule(*row),
         }
     }
 
     /// Returns the links that this kernel object depends on. The kernel removes it when they are deleted.
     ///
     /// Only multipath routes and bridge forwarding entries (bridge and port) have more than one link. Nftables objects,
-    /// IPsec objects, links, node-wide sysctls and blackhole routes have none.
+    /// IPsec objects, links, node-wide sysctls, routing rules and blackhole routes have none.
     pub fn links(&self) -> impl Iterator<Item = &IfName> {
         let (link, port, route) = match self {
             Row::Sysctl(row) => (row.key.managed_link(), None, None),
-            Row::Ruleset(_) | Row::Element(_) | Row::Policy(_) | Row::Xfrm(_) | Row::Link(_) => {
-                (None, None, None)
-            }
+            Row::Ruleset(_)
+            | Row::Element(_)
+            | Row::Policy(_)
+            | Row::Xfrm(_)
+            | Row::Link(_)
+            | Row::RoutingRule(_) => (None, None, None),
             Row::Qdisc(row) => (Some(&row.link), None, None),
             Row::Address(row) => (Some(&row.link), None, None),
             Row::Fdb(row) => (Some(&row.link), None, None),
@@ -473,6 +479,7 @@ impl fmt::Display for Row {
             Row::Flood(row) => write!(f, "flood dst {} dev {}", row.dst, row.link),
             Row::Neighbor(row) => write!(f, "neighbor {} lladdr {} dev {}", row.address, row.mac, row.link),
             Row::Route(row) => row.fmt(f),
+            Row::RoutingRule(row) => row.fmt(f),
         }
     }
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 use tartan_model::Attachment;
 
 use crate::nftables::{Table, TableFamily};
-use crate::{DockerHost, antispoof, host_ports, masquerade, plain, querier, services};
+use crate::{DockerHost, antispoof, egress, host_ports, masquerade, plain, querier, services};
 
 /// The chains and sets of Tartan's nftables tables, except the policy table, as one kernel object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -90,8 +90,14 @@ impl Ruleset {
         bridge.chains.push(querier::chain());
         let main = [bridge, antispoof::arp(), inet].map(antispoof::with_counters);
         let mut features = self.features.to_vec();
-        if let Some((table, docker)) = features.iter_mut().find(|it| it.id == services::TABLE).zip(docker) {
-            table.chains.extend(docker.service_chains(services::translated()));
+        if let Some(docker) = docker {
+            for table in &mut features {
+                if table.id == services::TABLE {
+                    table.chains.extend(docker.service_chains(services::translated()));
+                } else if table.id == egress::TABLE {
+                    table.chains.extend(docker.egress_chains(egress::selected_connections()));
+                }
+            }
         }
         main.into_iter().chain(features).collect()
     }

@@ -72,6 +72,10 @@ impl KernelState {
             Row::Neighbor(neighbor) => self.put_neighbor(neighbor),
             Row::Link(link) => self.create_link(link),
             Row::Route(route) => self.create_route(route),
+            Row::RoutingRule(_) => {
+                self.rows.insert(row.clone());
+                Ok(())
+            }
         }
     }
 
@@ -284,7 +288,7 @@ impl KernelState {
 
     fn create_route(&mut self, route: &Route) -> Result<(), StepError> {
         self.check_route(route)?;
-        if self.rows.get(&Key::Route(route.dst, route.metric)).is_some() || self.is_connected(route) {
+        if self.rows.get(&Key::Route(route.key())).is_some() || self.is_connected(route) {
             return Err(StepError::Exists);
         }
         self.rows.insert(Row::Route(route.clone()));
@@ -351,6 +355,7 @@ impl KernelState {
         // Each next hop counts as a route of its own (`rt6_device_match`).
         let ways: Vec<_> = self
             .routes()
+            .filter(|route| route.table.is_main())
             .flat_map(|route| {
                 let blackhole = (route.kind == RouteKind::Blackhole).then_some(None);
                 let links = route.links().map(Some).chain(blackhole);
@@ -367,7 +372,8 @@ impl KernelState {
     /// Returns true if the route collides with the connected route that the kernel adds for an IPv4 address. That route
     /// has metric 0 and is not recorded here (`fib_add_ifaddr`). IPv6 connected routes have metric 256.
     fn is_connected(&self, route: &Route) -> bool {
-        route.metric == 0
+        route.table.is_main()
+            && route.metric == 0
             && route.dst.length() < 32
             && self
                 .addresses()

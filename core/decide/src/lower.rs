@@ -300,7 +300,7 @@ fn link_local(link: &IfName, address: IpAddr, length: u8) -> Row {
 /// Returns a blackhole route. It keeps packets for unused addresses of a local block from looping through the default
 /// route, and it drops packets that must not leave unencrypted.
 fn blackhole(block: Cidr) -> Route {
-    Route { dst: block, metric: metric::FALLBACK, kind: RouteKind::Blackhole, source: None, mtu: None }
+    Route { metric: metric::FALLBACK, ..Route::new(block, RouteKind::Blackhole) }
 }
 
 fn lower_peer(peer: &PeerChoice) -> Vec<Row> {
@@ -345,5 +345,5 @@ pub(crate) fn learned_route(
     source: Option<IpAddr>,
     mtu: Option<Mtu>,
 ) -> Route {
-    Route { dst, metric: metric::LEARNED, kind: RouteKind::Via { next_hops }, source, mtu }
+    Route { metric: metric::LEARNED, source, mtu, ..Route::new(dst, RouteKind::Via { next_hops }) }
 }

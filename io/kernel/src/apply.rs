@@ -13,7 +13,7 @@ use crate::kernel::Kernel;
 use crate::message::lookup;
 use crate::read::LinkInfo;
 use crate::write::{self, PlannedRequest};
-use crate::{Refused, Request, Rtnl, qdisc, routes, sys, tables, tc};
+use crate::{Refused, Request, Rtnl, qdisc, routes, routing_rules, sys, tables, tc};
 
 pub(crate) type StepResult = Result<(), StepError>;
 
@@ -245,8 +245,29 @@ impl Kernel {
             Row::PortMac(row) => write::put_port_mac(links.port(row)?, row),
             Row::Flood(row) => write::put_flood(links.index(&row.link)?, row),
             Row::Neighbor(row) => write::put_neighbor(links.index(&row.link)?, row),
-            Row::Route(row) => routes::create_route(row, &|name| links.index(name))?,
+            Row::Route(row) => {
+                if !row.table.is_main() {
+                    self.check_routing_tables(row.dst.family())?;
+                }
+                routes::create_route(row, &|name| links.index(name))?
+            }
+            Row::RoutingRule(row) => {
+                self.check_routing_tables(row.family())?;
+                routing_rules::create(*row)
+            }
         })
+    }
+
+    /// Fails if the kernel has no routing rules for a family. Such a kernel would put the routes of every table into the
+    /// main table (include/net/ip_fib.h and net/ipv6/ip6_fib.c, `fib_new_table` and `fib6_new_table`).
+    fn check_routing_tables(&self, family: Family) -> StepResult {
+        if family == Family::Ipv6 && !self.ipv6 {
+            return Err(StepError::NoIpv6);
+        }
+        if self.single_table_families.contains(&family) {
+            return Err(StepError::NoKernelOptions(routing_rules::kernel_option(family).into()));
+        }
+        Ok(())
     }
 
     fn create_link(&self, link: &Link, links: &LinksByName) -> Result<Vec<PlannedRequest>, StepError> {
@@ -515,6 +536,7 @@ fn remove(row: &Row, links: &LinksByName) -> Vec<PlannedRequest> {
         (Row::Flood(row), Some(link)) => write::remove_flood(link, row),
         (Row::Neighbor(row), Some(link)) => write::remove_neighbor(link, row),
         (Row::Route(row), _) => routes::remove_route(row, &|name| links.index(name)),
+        (Row::RoutingRule(row), _) => routing_rules::remove(*row),
         _ => Vec::new(),
     }
 }

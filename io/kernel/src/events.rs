@@ -16,9 +16,9 @@ use crate::buffers;
 use crate::marks::PROTOCOL;
 use crate::read::{LinkInfo, LinkSummary, Links, interface_address, route_key};
 use crate::route_dependencies::RouteDependencies;
-use crate::routes::uses_owned_link;
+use crate::routes::{self, uses_owned_link};
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Message, Messages};
-use crate::{KernelError, qdisc};
+use crate::{KernelError, qdisc, routing_rules};
 
 /// Receive buffer size for notifications: enough for about 10,000 routes.
 const RECEIVE_BUFFER_SIZE: usize = 8 << 20;
@@ -34,9 +34,9 @@ const GROUPS: [u32; 12] = [
     libc::RTNLGRP_IPV6_ROUTE,
     libc::RTNLGRP_IPV4_NETCONF,
     libc::RTNLGRP_IPV6_NETCONF,
-    // These only invalidate the flow cache.
     libc::RTNLGRP_IPV4_RULE,
     libc::RTNLGRP_IPV6_RULE,
+    // This group only invalidates the flow cache.
     libc::RTNLGRP_NEXTHOP,
 ];
 // Message types for changes of per-link or global network sysctls (linux/rtnetlink.h).
@@ -141,6 +141,10 @@ impl EventDecoder<'_> {
             libc::RTM_NEWADDR | libc::RTM_DELADDR => self.address(message),
             libc::RTM_NEWROUTE | libc::RTM_DELROUTE => self.route(message),
             libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH => self.neighbor(message),
+            libc::RTM_NEWRULE | libc::RTM_DELRULE => {
+                self.routing_rule(message);
+                Some(())
+            }
             RTM_NEWNETCONF => self.netconf(message),
             libc::RTM_NEWQDISC | libc::RTM_DELQDISC => {
                 self.notices.rows.extend(qdisc::notice(&message, self.links));
@@ -254,8 +258,8 @@ impl EventDecoder<'_> {
     fn flush_routes_on(&mut self, link: &IfName) {
         let (routes, has_others) = self.route_dependencies.take(link);
         self.notices.routes_stale |= has_others;
-        for (dst, metric) in routes {
-            self.report_gone(Key::Route(dst, metric));
+        for key in routes {
+            self.report_gone(Key::Route(key));
         }
         for route in self.foreign_routes.extract_if(.., |route| route.is_on(link)).collect::<Vec<_>>() {
             self.foreign_route_deleted(&route);
@@ -265,11 +269,11 @@ impl EventDecoder<'_> {
     /// Handles the deletion of a foreign route. If Tartan has a route with the same destination and metric, only a new
     /// route dump can show which of the two remains.
     fn foreign_route_deleted(&mut self, route: &Route) {
-        let key = (route.dst, route.metric);
+        let key = route.key();
         if self.route_dependencies.has(key) {
             self.notices.routes_stale = true;
         } else {
-            self.report_gone(Key::Route(key.0, key.1));
+            self.report_gone(Key::Route(key));
         }
     }
 
@@ -288,7 +292,7 @@ impl EventDecoder<'_> {
             self.foreign_routes.retain(|other| *other != route);
             if message.kind == libc::RTM_NEWROUTE {
                 self.foreign_routes.push(route.clone());
-                if !self.route_dependencies.has((route.dst, route.metric)) {
+                if !self.route_dependencies.has(route.key()) {
                     self.report_present(Row::Route(route));
                 }
             } else if self.foreign_routes.len() < known {
@@ -341,15 +345,15 @@ impl EventDecoder<'_> {
     }
 
     fn route(&mut self, message: Message<'_>) -> Option<()> {
-        // In struct rtmsg, bytes 1, 4 and 5 are the prefix length, table and protocol. RTM_F_CLONED marks cached
-        // routes.
+        // In struct rtmsg, bytes 1 and 5 are the prefix length and the protocol. RTM_F_CLONED marks cached routes.
         const RTM_F_CLONED: u32 = 0x200;
-        if message.byte(4) != libc::RT_TABLE_MAIN || message.word(8) & RTM_F_CLONED != 0 {
+        if message.word(8) & RTM_F_CLONED != 0 {
             return Some(());
         }
+        let Some(table) = routes::known_table(&message) else { return Some(()) };
         let ours = message.byte(5) == PROTOCOL;
         let replaced = message.kind == libc::RTM_NEWROUTE && message.flags & NLM_F_REPLACE != 0;
-        self.notices.underlay |= !ours && message.byte(1) == 0;
+        self.notices.underlay |= !ours && table.is_main() && message.byte(1) == 0;
         if !ours && !replaced && (self.foreign_route(&message) || self.can_reach_target.is_none()) {
             return Some(());
         }
@@ -369,7 +373,7 @@ impl EventDecoder<'_> {
         let named = row.as_ref().map_or(0, |row| row.next_hops().len());
         // The kernel deletes IPv6 next hops one at a time along with their links (`fib6_del_route`), so the route may
         // remain.
-        if is_deleted && self.route_dependencies.has_more_next_hops(route_key(&route)?, named) {
+        if is_deleted && self.route_dependencies.has_more_next_hops(routes::key(&route)?, named) {
             self.notices.routes_stale = true;
             return Some(());
         }
@@ -381,17 +385,30 @@ impl EventDecoder<'_> {
             // The route was deleted, or a foreign route replaced it. The kernel sends no deletion for a replaced route,
             // which may have been Tartan's.
             None => {
-                let (dst, metric) = route_key(&route)?;
-                self.route_dependencies.remove((dst, metric));
-                self.report_gone(Key::Route(dst, metric));
-                self.notices.routes_stale |=
-                    self.foreign_routes.iter().any(|other| (other.dst, other.metric) == (dst, metric));
+                let key = routes::key(&route)?;
+                self.route_dependencies.remove(key);
+                self.report_gone(Key::Route(key));
+                self.notices.routes_stale |= self.foreign_routes.iter().any(|other| other.key() == key);
                 if !ours {
                     self.foreign_route(&message);
                 }
             }
         }
         Some(())
+    }
+
+    fn routing_rule(&mut self, message: Message<'_>) {
+        if self.links.is_node()
+            && let Ok(RouteNetlinkMessage::NewRule(rule) | RouteNetlinkMessage::DelRule(rule)) =
+                message.parse()
+            && let Some(rule) = routing_rules::decode(&rule)
+        {
+            if message.kind == libc::RTM_NEWRULE {
+                self.report_present(Row::RoutingRule(rule));
+            } else {
+                self.report_gone(Key::RoutingRule(rule));
+            }
+        }
     }
 
     /// Decodes a change of the forwarding or `rp_filter` sysctls. The attributes follow struct netconfmsg, which holds

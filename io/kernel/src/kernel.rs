@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::{RouteProtocol, RouteType};
+use netlink_packet_route::route::RouteType;
 use tartan_bpf::{BpfError, CacheUsage, Pins};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{
@@ -29,7 +29,7 @@ use crate::xfrm::Xfrm;
 use crate::{CachedBytes, ConnectionEvents, FlowLogError};
 use crate::{
     Denied, Dump, ForeignLimit, KernelError, Message, NetnsError, Refused, Request, Rtnl, TcpConnection,
-    netns, nft, qdisc, tables, tc,
+    netns, nft, qdisc, routing_rules, tables, tc,
 };
 
 /// Reads, changes and monitors the kernel's network state in one network namespace.
@@ -55,6 +55,8 @@ pub struct Kernel {
     pub(crate) host_links: HostLinks,
     /// Whether the kernel supports IPv6. False if it was booted with `ipv6.disable=1`.
     pub(crate) ipv6: bool,
+    /// The families for which the kernel was built without routing rules, as of the last read.
+    pub(crate) single_table_families: BTreeSet<Family>,
     pub(crate) announcer: Announcer,
     listener: Listener,
     route_dependencies: RouteDependencies,
@@ -136,6 +138,7 @@ impl Kernel {
             listener: Listener::open()?,
             links: Links::new(marks),
             ipv6: Path::new("/proc/sys/net/ipv6").exists(),
+            single_table_families: BTreeSet::new(),
             announcer: Announcer::default(),
             adopted: BTreeMap::new(),
             settings: Settings::default(),
@@ -174,7 +177,7 @@ impl Kernel {
             let mut rtnl = Rtnl::open()?;
             let mut found = BTreeSet::new();
             for family in Family::ALL {
-                let dump = tables::dump_routes(&mut rtnl, family, None)?;
+                let dump = tables::dump_routes(&mut rtnl, family)?;
                 let is_default = |message: &Message<'_>| match message.parse() {
                     Ok(RouteNetlinkMessage::NewRoute(route)) => {
                         route.header.destination_prefix_length == 0 && route.header.kind == RouteType::Unicast
@@ -298,6 +301,9 @@ impl Kernel {
         rows.extend(self.read_neighbors()?);
         rows.extend(self.read_fdb(&seen)?);
         rows.extend(self.read_routes()?);
+        if self.links.is_node() {
+            rows.extend(self.read_routing_rules()?);
+        }
         let netns = self.netns.as_ref().map(AsFd::as_fd);
         let settings = self.settings.read(netns, sysctls)?;
         self.settings.save_loopback_values(&settings);
@@ -342,28 +348,46 @@ impl Kernel {
         self.wait_for_changes();
         self.route_dependencies.clear();
         self.foreign_routes.clear();
-        let ours = (!self.links.is_node()).then_some(RouteProtocol::Other(PROTOCOL));
         let mut rows = Vec::new();
         for family in Family::ALL {
-            let dump = tables::dump_routes(&mut self.requests, family, ours)?;
-            for message in dump.messages() {
-                let is_ours = message.byte(5) == PROTOCOL;
-                // Byte 5 of struct rtmsg is the protocol. Skip foreign routes on foreign links without parsing them.
-                if !is_ours && !uses_owned_link(&message, &self.links) {
-                    continue;
-                }
-                let Ok(RouteNetlinkMessage::NewRoute(route)) = message.parse() else { continue };
-                if is_ours {
+            for message in parsed(&tables::dump_own_routes(&mut self.requests, family)?) {
+                if let RouteNetlinkMessage::NewRoute(route) = message {
                     rows.extend(self.links.route(&route));
-                } else {
-                    self.foreign_routes.extend(self.links.foreign_route(&route));
                 }
+            }
+            if self.links.is_node() {
+                self.record_foreign_routes(family)?;
             }
         }
         rows.iter().for_each(|route| self.route_dependencies.add(route));
-        let is_unshadowed = |route: &&Route| !self.route_dependencies.has((route.dst, route.metric));
+        let is_unshadowed = |route: &&Route| !self.route_dependencies.has(route.key());
         rows.extend(self.foreign_routes.iter().filter(is_unshadowed).cloned());
         Ok(rows.into_iter().map(Row::Route).collect())
+    }
+
+    fn record_foreign_routes(&mut self, family: Family) -> Result<(), KernelError> {
+        for message in tables::dump_routes(&mut self.requests, family)?.messages() {
+            // Byte 5 of struct rtmsg is the protocol. Most routes are skipped without parsing them.
+            if message.byte(5) != PROTOCOL
+                && uses_owned_link(&message, &self.links)
+                && let Ok(RouteNetlinkMessage::NewRoute(route)) = message.parse()
+            {
+                self.foreign_routes.extend(self.links.foreign_route(&route));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads Tartan's routing rules, and records which families cannot have any.
+    fn read_routing_rules(&mut self) -> Result<Vec<Row>, KernelError> {
+        let found = routing_rules::dump(&mut self.requests)?;
+        self.single_table_families = Family::ALL.into();
+        let mut rows = Vec::new();
+        for (family, message) in &found {
+            self.single_table_families.remove(family);
+            rows.extend(routing_rules::decode(message).map(Row::RoutingRule));
+        }
+        Ok(rows)
     }
 
     /// Reads Tartan's nftables ruleset, excluding the policy table.

@@ -10,23 +10,24 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::AddressScope;
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
-use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
+use netlink_packet_route::rule::RuleAttribute;
 use tartan_bpf::Pins;
 use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::reserved::ROUTING;
 use tartan_dataplane::{LinkKind, Row, Scope, XfrmRow};
 use tartan_model::{Family, IfName};
 
 use crate::apply::unused_link_group;
 use crate::fast_path::LinkHooks;
 use crate::marks::{LOOPBACK, Marks, PROTOCOL};
-use crate::message::{self, OWNER_PROTOCOL, family as wire_family};
+use crate::message::{self, OWNER_PROTOCOL};
 use crate::nft::docker;
 use crate::read::{LinkInfo, interface_address};
 use crate::xfrm::Xfrm;
-use crate::{Batch, KernelError, Nftables, Refused, Request, Rtnl, address_proxy, tables, tc, write};
+use crate::{
+    Batch, KernelError, Nftables, Refused, Request, Rtnl, address_proxy, routing_rules, tables, tc, write,
+};
 
-/// The range reserved for the priorities of Tartan's routing rules and for the IDs of its extra routing tables.
-const RULE_PRIORITIES: std::ops::RangeInclusive<u32> = 8400..=8499;
 /// The name prefix of Tartan's nftables tables.
 const TABLE_PREFIX: &str = "tartan";
 
@@ -88,8 +89,8 @@ impl Leftovers {
     pub fn find(&mut self) -> Result<Vec<Leftover>, KernelError> {
         let (all, ours) = self.links()?;
         let mut found = self.flow_cache(&all, &ours)?;
+        found.extend(self.rules()?);
         for family in Family::ALL {
-            found.extend(self.rules(family)?);
             found.extend(self.routes(family, &all)?);
             found.extend(self.neighbors(family, &ours)?);
             found.extend(self.addresses(family, &all)?);
@@ -236,41 +237,27 @@ impl Leftovers {
         Ok(found)
     }
 
-    fn rules(&mut self, family: Family) -> Result<Vec<Leftover>, KernelError> {
-        let mut message = RuleMessage::default();
-        message.header.family = wire_family(family);
-        let dump = match self.rtnl.dump(&RouteNetlinkMessage::GetRule(message)) {
-            // A kernel without policy routing has no rules.
-            Err(KernelError::Refused { source, .. }) if source.errno == libc::EOPNOTSUPP => {
-                return Ok(Vec::new());
-            }
-            other => other?,
-        };
-        let rule = |message| match message {
-            RouteNetlinkMessage::NewRule(rule) => {
-                let priority = rule.attributes.iter().find_map(|attribute| match attribute {
-                    RuleAttribute::Priority(priority) => Some(*priority),
-                    _ => None,
-                })?;
+    /// Finds the routing rules whose priority is reserved for Tartan.
+    fn rules(&mut self) -> Result<Vec<Leftover>, KernelError> {
+        let mut found = Vec::new();
+        for (family, rule) in routing_rules::dump(&mut self.rtnl)? {
+            let priority = rule.attributes.iter().find_map(|attribute| match attribute {
+                RuleAttribute::Priority(priority) => Some(*priority),
+                _ => None,
+            });
+            if let Some(priority) = priority
+                && ROUTING.contains(&priority)
+            {
                 let removal = Removal::Request(Box::new(RouteNetlinkMessage::DelRule(rule)));
-                RULE_PRIORITIES
-                    .contains(&priority)
-                    .then(|| Leftover { description: format!("{family} rule {priority}"), removal })
+                found.push(Leftover { description: format!("{family} rule {priority}"), removal });
             }
-            _ => None,
-        };
-        Ok(dump.messages().filter_map(|message| message.parse().ok()).filter_map(rule).collect())
+        }
+        Ok(found)
     }
 
     /// Finds Tartan's routes in all routing tables.
     fn routes(&mut self, family: Family, links: &LinkNames) -> Result<Vec<Leftover>, KernelError> {
-        let mut message = RouteMessage::default();
-        message.header.address_family = wire_family(family);
-        message.header.protocol = RouteProtocol::Other(PROTOCOL);
-        let dump = match self.rtnl.dump(&RouteNetlinkMessage::GetRoute(message)) {
-            Err(KernelError::Refused { source, .. }) if source.errno == libc::ENOENT => return Ok(Vec::new()),
-            other => other?,
-        };
+        let dump = tables::dump_own_routes(&mut self.rtnl, family)?;
         let route = |message| match message {
             RouteNetlinkMessage::NewRoute(route)
                 if route.header.protocol == RouteProtocol::Other(PROTOCOL) =>

@@ -35,6 +35,7 @@ mod read;
 mod route_dependencies;
 mod route_lookup;
 mod routes;
+mod routing_rules;
 mod rtnl;
 mod services;
 mod sockets;

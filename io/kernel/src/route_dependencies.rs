@@ -6,11 +6,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
 use std::net::IpAddr;
 
-use tartan_dataplane::Route;
-use tartan_model::{Cidr, Family, IfName};
-
-/// A route's destination and metric.
-pub(crate) type RouteKey = (Cidr, u32);
+use tartan_dataplane::{Route, RouteKey};
+use tartan_model::{Family, IfName};
 
 /// Index of Tartan's routes by link and source address. When either is removed, the kernel may delete the routes
 /// without a notification.
@@ -31,7 +28,7 @@ struct Dependencies {
 
 impl RouteDependencies {
     pub(crate) fn add(&mut self, route: &Route) {
-        let key = (route.dst, route.metric);
+        let key = route.key();
         self.remove(key);
         for link in route.links() {
             self.links.entry(link.clone()).or_default().insert(key);
@@ -86,7 +83,7 @@ impl RouteDependencies {
     /// Returns true if any route uses `link`. If `family` is given, only routes of that family count.
     pub(crate) fn has_route_on(&self, link: &IfName, family: Option<Family>) -> bool {
         self.links.get(link).is_some_and(|routes| {
-            routes.iter().any(|(dst, _)| family.is_none_or(|family| dst.family() == family))
+            routes.iter().any(|key| family.is_none_or(|family| key.dst.family() == family))
         })
     }
 }

@@ -74,7 +74,7 @@ impl Kernel {
         for family in
             Family::ALL.into_iter().filter(|family| ranges.iter().any(|range| range.family() == *family))
         {
-            for message in tables::dump_routes(&mut self.requests, family, None)?.messages() {
+            for message in tables::dump_routes(&mut self.requests, family)?.messages() {
                 // Byte 5 of struct rtmsg is the protocol.
                 if message.byte(5) == PROTOCOL || routes::uses_owned_link(&message, &self.links) {
                     continue;

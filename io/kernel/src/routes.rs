@@ -10,7 +10,7 @@ use netlink_packet_route::route::{
     RouteProtocol, RouteScope, RouteType, RouteVia,
 };
 use tartan_dataplane::reserved::metric;
-use tartan_dataplane::{NextHop, NextHops, Route, RouteKind, StepError};
+use tartan_dataplane::{NextHop, NextHops, Route, RouteKey, RouteKind, RouteTable, StepError};
 use tartan_model::{Family, IfName, Mtu};
 
 use crate::marks::PROTOCOL;
@@ -138,6 +138,10 @@ fn base_route(row: &Route) -> RouteMessage {
         RouteKind::Blackhole => RouteType::BlackHole,
         RouteKind::Link { .. } | RouteKind::Via { .. } | RouteKind::Foreign { .. } => RouteType::Unicast,
     };
+    if !row.table.is_main() {
+        route.header.table = RouteHeader::RT_TABLE_UNSPEC;
+        route.attributes.push(RouteAttribute::Table(row.table.id()));
+    }
     if row.metric != 0 {
         route.attributes.push(RouteAttribute::Priority(row.metric));
     }
@@ -146,12 +150,26 @@ fn base_route(row: &Route) -> RouteMessage {
 
 /// Returns true if a route's outgoing link belongs to Tartan. Reads only RTA_OIF instead of parsing the whole message.
 pub(crate) fn uses_owned_link(message: &crate::Message<'_>, links: &Links) -> bool {
+    number_attribute(message, libc::RTA_OIF).is_some_and(|index| links.ours(index).is_some())
+}
+
+/// Returns a route's table, if Tartan writes to it. Reads only RTA_TABLE instead of parsing the whole message.
+pub(crate) fn known_table(message: &crate::Message<'_>) -> Option<RouteTable> {
+    RouteTable::new(number_attribute(message, libc::RTA_TABLE)?)
+}
+
+fn number_attribute(message: &crate::Message<'_>, kind: u16) -> Option<u32> {
     /// Size of struct rtmsg (linux/rtnetlink.h).
     const RTMSG_LEN: usize = 12;
-    let attributes = NlasIterator::new(message.payload.get(RTMSG_LEN..).unwrap_or_default());
-    let link = attributes.filter_map(Result::ok).find(|one| one.kind() == libc::RTA_OIF);
-    let index = link.and_then(|link| link.value().try_into().ok().map(u32::from_ne_bytes));
-    index.is_some_and(|index| links.ours(index).is_some())
+    let attributes = NlasIterator::new(message.payload.get(RTMSG_LEN..)?);
+    let found = attributes.filter_map(Result::ok).find(|one| one.kind() == kind)?;
+    found.value().try_into().ok().map(u32::from_ne_bytes)
+}
+
+/// Returns the key of a route. Returns `None` if Tartan never writes to the route's table.
+pub(crate) fn key(message: &RouteMessage) -> Option<RouteKey> {
+    let (dst, metric) = route_key(message)?;
+    Some(RouteKey { dst, metric, table: RouteTable::new(table(message))? })
 }
 
 impl Links {
@@ -186,16 +204,16 @@ impl Links {
             return None;
         }
         let (dst, metric) = route_key(message)?;
-        Some(Route { dst, metric, kind: RouteKind::Foreign { link, protocol }, source: None, mtu: None })
+        Some(Route { metric, ..Route::new(dst, RouteKind::Foreign { link, protocol }) })
     }
 
     /// Converts a route to a row. Returns `None` if the route is not marked as Tartan's, or if Tartan could not have
     /// created it.
     pub(crate) fn route(&self, message: &RouteMessage) -> Option<Route> {
-        if u8::from(message.header.protocol) != PROTOCOL || table(message) != MAIN_TABLE {
+        if u8::from(message.header.protocol) != PROTOCOL {
             return None;
         }
-        let (dst, metric) = route_key(message)?;
+        let RouteKey { dst, metric, table } = key(message)?;
         let mut source = None;
         let mut mtu = None;
         for attribute in &message.attributes {
@@ -210,7 +228,7 @@ impl Links {
             RouteType::Unicast => self.unicast(&message.attributes)?,
             _ => return None,
         };
-        Some(Route { dst, metric, kind, source, mtu })
+        Some(Route { dst, metric, kind, source, mtu, table })
     }
 
     /// Reads a unicast route's next hops, either from RTA_MULTIPATH or, for a single hop, from the top-level

@@ -8,6 +8,7 @@ use netlink_packet_route::neighbour::NeighbourMessage;
 use netlink_packet_route::route::{RouteHeader, RouteMessage, RouteProtocol};
 use tartan_model::{Family, InterfaceAddress};
 
+use crate::marks::PROTOCOL;
 use crate::message::{family as wire_family, skip_statistics};
 use crate::{Dump, KernelError, Request, Rtnl};
 
@@ -46,16 +47,26 @@ pub(crate) fn fdb(link: u32) -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetNeighbour(message)
 }
 
-/// Dumps the main routing table, optionally only the routes of one protocol.
-pub(crate) fn dump_routes(
+/// Dumps the main routing table.
+pub(crate) fn dump_routes(rtnl: &mut Rtnl, family: Family) -> Result<Dump, KernelError> {
+    dump_matching_routes(rtnl, family, RouteHeader::RT_TABLE_MAIN, RouteProtocol::Unspec)
+}
+
+/// Dumps the routes with Tartan's protocol number in all routing tables.
+pub(crate) fn dump_own_routes(rtnl: &mut Rtnl, family: Family) -> Result<Dump, KernelError> {
+    dump_matching_routes(rtnl, family, RouteHeader::RT_TABLE_UNSPEC, RouteProtocol::Other(PROTOCOL))
+}
+
+fn dump_matching_routes(
     rtnl: &mut Rtnl,
     family: Family,
-    protocol: Option<RouteProtocol>,
+    table: u8,
+    protocol: RouteProtocol,
 ) -> Result<Dump, KernelError> {
     let mut message = RouteMessage::default();
     message.header.address_family = wire_family(family);
-    message.header.table = RouteHeader::RT_TABLE_MAIN;
-    message.header.protocol = protocol.unwrap_or_default();
+    message.header.table = table;
+    message.header.protocol = protocol;
     match rtnl.dump(&RouteNetlinkMessage::GetRoute(message)) {
         // A namespace that has never had a route has no main table.
         Err(KernelError::Refused { source, .. }) if source.errno == libc::ENOENT => Ok(Dump::default()),

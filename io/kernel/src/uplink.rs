@@ -175,7 +175,7 @@ impl Kernel {
         if address.length() < host || link == LOOPBACK {
             return Ok(address);
         }
-        let routes = tables::dump_routes(&mut self.requests, family, None)?;
+        let routes = tables::dump_routes(&mut self.requests, family)?;
         // Byte 1 of struct rtmsg is the destination prefix length.
         let routes = routes.messages().filter(|message| (1..host).contains(&message.byte(1)));
         let on_link = routes.filter_map(|message| match message.parse() {
@@ -290,7 +290,7 @@ impl NetworkSnapshot {
                 Ok(RouteNetlinkMessage::NewAddress(address)) => candidate(&address),
                 _ => None,
             }));
-            let routes = tables::dump_routes(rtnl, family, None)?;
+            let routes = tables::dump_routes(rtnl, family)?;
             // Byte 1 of struct rtmsg is the destination prefix length. Parse only default routes.
             let routes = routes.messages().filter(|message| message.byte(1) == 0);
             for message in routes {

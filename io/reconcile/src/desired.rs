@@ -167,13 +167,7 @@ mod tests {
         let by = |links: &[IfName]| {
             let hops = links.iter().map(|link| NextHop::new("192.0.2.9".parse().unwrap(), link.clone()));
             let kind = RouteKind::Via { next_hops: NextHops::new(hops).unwrap() };
-            Row::Route(Route {
-                dst: "10.9.0.0/24".parse().unwrap(),
-                metric: 0,
-                kind,
-                source: None,
-                mtu: None,
-            })
+            Row::Route(Route::new("10.9.0.0/24".parse().unwrap(), kind))
         };
         let mut desired = DesiredState::new();
         for (from, to) in [(0, 2), (1, 3), (0, 0)] {

@@ -166,7 +166,7 @@ fn pod() -> Row {
 fn route(dst: &str) -> Row {
     let dst: Cidr = dst.parse().unwrap();
     let kind = RouteKind::Link { link: name("tt000000000001") };
-    Row::Route(Route { dst, metric: 0, kind, source: None, mtu: None })
+    Row::Route(Route { metric: 0, ..Route::new(dst, kind) })
 }
 
 fn pod_with_route() -> Vec<Row> {
@@ -322,8 +322,7 @@ fn a_route_outlives_the_link_of_one_of_its_next_hops() {
     let mut it = start(Fake { host, ..Fake::default() });
     let hops = uplinks.iter().map(|link| NextHop::new("192.0.2.9".parse().unwrap(), link.clone()));
     let kind = RouteKind::Via { next_hops: NextHops::new(hops).unwrap() };
-    let wanted =
-        Row::Route(Route { dst: "10.9.0.0/24".parse().unwrap(), metric: 0, kind, source: None, mtu: None });
+    let wanted = Row::Route(Route::new("10.9.0.0/24".parse().unwrap(), kind));
     set_and_reconcile(&mut it, "learned", vec![wanted.clone()]);
     it.reconcile(Sweep::Now).unwrap();
     assert_eq!(it.kernel().host.rows.get(&wanted.key()), Some(&wanted));

@@ -25,7 +25,7 @@ use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::plain::ENCRYPTED_VNIS;
 use tartan_dataplane::{
     Address, EspDirection, EspKey, EspPeer, Fdb, Link, LinkKind, Neighbor, NetnsRole, Parts, Protocol, Route,
-    RouteKind, Row, Rows, Ruleset, Scope,
+    Row, Rows, Ruleset, Scope,
 };
 use tartan_kernel::{Kernel, Marks, PacketSocket, Rtnl, netns};
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac};
@@ -165,13 +165,7 @@ fn overlays(node: usize) -> Vec<Row> {
             peer: None,
         };
         let [own, address] = [node, other].map(|end| ip(overlay.addresses[end]));
-        let route = Route {
-            dst: Cidr::host(address),
-            metric: Route::default_metric(Family::Ipv4),
-            kind: RouteKind::Link { link: device.clone() },
-            source: Some(own),
-            mtu: None,
-        };
+        let route = Route::onto(Cidr::host(address), &device, Some(own));
         let own = InterfaceAddress::host(own);
         [
             Row::Link(link),

@@ -127,8 +127,12 @@ fn first_routes<'a>(rows: impl Iterator<Item = &'a Row>) -> BTreeMap<Cidr, &'a R
     first
 }
 
+/// Returns the routes of the main table.
 fn routes<'a>(rows: impl Iterator<Item = &'a Row>) -> impl Iterator<Item = &'a Route> {
-    rows.filter_map(|row| if let Row::Route(route) = row { Some(route) } else { None })
+    rows.filter_map(|row| match row {
+        Row::Route(route) if route.table.is_main() => Some(route),
+        _ => None,
+    })
 }
 
 fn describe(

@@ -289,7 +289,7 @@ impl Routing {
     /// Returns the route that the kernel uses for `address`, if it is a learned route.
     pub(crate) fn report_route_to(&self, address: IpAddr, kernel: &KernelView) -> Option<RouteRow> {
         let routes = kernel.observed().rows.iter().filter_map(|row| match row {
-            Row::Route(route) if route.dst.contains(address) => Some(route),
+            Row::Route(route) if route.table.is_main() && route.dst.contains(address) => Some(route),
             _ => None,
         });
         let taken = routes.max_by_key(|route| (route.dst.length(), Reverse(route.metric)))?;

@@ -17,6 +17,7 @@ pub(crate) const MULTICAST: &[u8] = &[2];
 // Values of `Field::Protocol`.
 pub(crate) const TCP: &[u8] = &[6];
 pub(crate) const UDP: &[u8] = &[17];
+pub(crate) const ICMP: &[u8] = &[1];
 pub(crate) const ICMPV6: &[u8] = &[58];
 pub(crate) const IGMP: &[u8] = &[2];
 
@@ -86,12 +87,16 @@ pub enum Statement {
     SetPriorityTo(u32),
     /// Overwrites [`Field::SourcePort`] or [`Field::DestinationPort`] of this packet, without connection tracking.
     SetPort(Field, u16),
+    /// Overwrites [`Field::HopLimit`].
+    SetHopLimit(Family, u8),
     /// Exempts the packet from connection tracking.
     Notrack,
     /// Masquerades the connection with a random source port or ICMP identifier, from this range if one is given.
     Masquerade(Option<(u16, u16)>),
     /// Masquerades the connection, and keeps its source port if that is free.
     MasqueradeKeepingPort,
+    /// SNATs the connection to the address that a map has for these fields, and keeps its source port if that is free.
+    TranslateSource(Family, Name, Vec<Field>),
     /// DNATs the connection to the address and port that a map has for these fields.
     Redirect(Family, Name, Vec<Field>),
     /// DNATs the connection to this address, and keeps its port.
@@ -188,7 +193,8 @@ pub enum Field {
     Ipv4DestinationHead,
     /// The first two bytes of the IPv6 destination.
     Ipv6DestinationHead,
-    Ipv6HopLimit,
+    /// The time to live of IPv4, or the hop limit of IPv6.
+    HopLimit(Family),
     ArpSenderMac,
     ArpSenderIpv4,
     ArpTargetMac,

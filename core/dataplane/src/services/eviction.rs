@@ -49,7 +49,7 @@ pub fn table(family: Family) -> Table {
             // The hop limit proves that the sender is on the link.
             let is_solicitation = vec![
                 is_family(family),
-                is(Field::Ipv6HopLimit, &[255]),
+                is(Field::HopLimit(Family::Ipv6), &[255]),
                 is(Field::Protocol, ICMPV6),
                 is(Field::IcmpType, SOLICITATION),
             ];

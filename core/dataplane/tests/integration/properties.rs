@@ -119,11 +119,16 @@ fn moved(row: &Row, to: &IfName) -> Row {
         Row::Sysctl(Sysctl { key: SysctlKey::LinkForward(_), value }) => {
             Row::Sysctl(Sysctl { key: SysctlKey::LinkForward(to.clone()), value })
         }
-        row @ (Row::Ruleset(_) | Row::Element(_) | Row::Policy(_) | Row::Xfrm(_) | Row::Sysctl(_)) => row,
+        row @ (Row::Ruleset(_)
+        | Row::Element(_)
+        | Row::Policy(_)
+        | Row::Xfrm(_)
+        | Row::Sysctl(_)
+        | Row::RoutingRule(_)) => row,
     }
 }
 
-/// Returns a step's rank in creation order: firewall rules and node-wide sysctls come first, and routes last.
+/// Returns a step's rank in creation order: firewall rules and node-wide sysctls come first, and routing rules last.
 fn creation_rank(step: &Step) -> u8 {
     match step.key() {
         Key::Ruleset => 0,
@@ -139,7 +144,8 @@ fn creation_rank(step: &Step) -> u8 {
         Key::PortMac(..) => 10,
         Key::Flood(..) => 11,
         Key::Neighbor(..) => 12,
-        Key::Route(..) => 13,
+        Key::Route(_) => 13,
+        Key::RoutingRule(_) => 14,
     }
 }
 

@@ -75,5 +75,5 @@ pub(crate) fn flood(link: &str, dst: &str) -> Row {
 
 pub(crate) fn route(dst: &str, kind: RouteKind, source: Option<IpAddr>) -> Route {
     let dst: Cidr = dst.parse().unwrap();
-    Route { dst, metric: Route::default_metric(dst.family()), kind, source, mtu: None }
+    Route { source, ..Route::new(dst, kind) }
 }

@@ -560,3 +560,13 @@ fn every_next_hop_on_an_unmanaged_link_is_checked() {
         RefusalReason::OverNextHop { dst: "10.7.0.0/24".parse().unwrap(), gateway: invalid_hop.gateway };
     assert_eq!(refused.into_iter().map(|refusal| refusal.reason).collect::<Vec<_>>(), [reason]);
 }
+
+#[test]
+fn a_default_route_is_allowed_only_outside_the_main_table() {
+    let main = route("0.0.0.0/0", RouteKind::via(ip("10.7.0.9"), uplink()), None);
+    let other = create(Row::Route(Route { table: RouteTable::new(8400).unwrap(), ..main.clone() }));
+    let (passed, refused) = guard(vec![create(Row::Route(main)), other.clone()], &busy(), &NetnsRole::Node);
+    assert_eq!(passed, [other]);
+    assert_eq!(refused[0].reason, RefusalReason::DefaultRoute);
+    assert_eq!([0, 253, 255, 8399, 8500].map(RouteTable::new), [None; 5], "tables of other programs");
+}

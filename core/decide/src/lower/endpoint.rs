@@ -8,8 +8,8 @@ use tartan_dataplane::masquerade::{INTERNAL, LOCAL_PODS};
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::strays::RECEIVERS;
 use tartan_dataplane::{
-    Address, Link, LinkKind, Neighbor, NetnsToken, Peer, Route, RouteKind, Row, Rows, Scope as AddressScope,
-    Sysctl, SysctlKey, receiver_tag,
+    Address, Link, LinkKind, Neighbor, NetnsToken, Peer, Route, Row, Rows, Scope as AddressScope, Sysctl,
+    SysctlKey, receiver_tag,
 };
 use tartan_model::{
     Attachment, Cidr, Endpoint, Family, HostPort, IfName, InterfaceAddress, Mac, Runtime, SleeveEnd,
@@ -61,8 +61,7 @@ fn inside_address(choice: &EndpointChoice, link: &IfName, address: IpAddr, netwo
     let address = pod_address(address, network);
     let mut rows = vec![Row::Address(Address { link: link.clone(), address, scope: AddressScope::Global })];
     let metric = metric_inside(endpoint, network.range.family());
-    let on_link =
-        |dst| Route { dst, metric, kind: RouteKind::Link { link: link.clone() }, source: None, mtu: None };
+    let on_link = |dst| Route { metric, ..Route::onto(dst, link, None) };
     let route = |dst: Cidr| match dst.first().is_multicast() {
         true => on_link(dst),
         false => Route { metric, ..Route::via(dst, gateway, link, None) },
@@ -248,13 +247,8 @@ fn lower_routed(choice: &EndpointChoice, address: IpAddr) -> [Row; 3] {
         Family::Ipv4 => link_local(link, own.unwrap_or(GATEWAY_IPV4), 32),
         Family::Ipv6 => link_local(link, own.unwrap_or(GATEWAY_IPV6), 64),
     };
-    let route = Route {
-        dst: Cidr::host(address),
-        metric: Route::default_metric(family),
-        kind: RouteKind::Link { link: link.clone() },
-        source: choice.sources.iter().copied().find(|source| Family::of(*source) == family),
-        mtu: None,
-    };
+    let source = choice.sources.iter().copied().find(|source| Family::of(*source) == family);
+    let route = Route::onto(Cidr::host(address), link, source);
     [
         gateway,
         Row::Neighbor(Neighbor { link: link.clone(), address, mac: choice.endpoint.mac }),

@@ -216,7 +216,7 @@ fn check_reports_each_difference() {
     assert_eq!(check(|_, _| (), &listed()), [""; 0]);
     let v4 = |key: &Key| matches!(key, Key::Address(_, address) if address.family() == Family::Ipv4);
     assert_eq!(check(|_, pod| remove_rows(pod, v4), &listed()), ["address 10.0.0.2/32 on eth0 is missing"]);
-    let default = |key: &Key| matches!(key, Key::Route(dst, _) if dst.to_string() == "::/0");
+    let default = |key: &Key| matches!(key, Key::Route(route) if route.dst.to_string() == "::/0");
     assert_eq!(
         check(|_, pod| remove_rows(pod, default), &listed()),
         ["route ::/0 via fe80::1 on eth0 is missing"]
@@ -224,7 +224,7 @@ fn check_reports_each_difference() {
     let entry = |key: &Key| matches!(key, Key::Neighbor(_, address) if address.to_string() == "169.254.1.1");
     let found = check(|_, pod| remove_rows(pod, entry), &listed());
     assert_eq!(found, ["neighbor 169.254.1.1 at 02:02:03:04:05:07 on eth0 is missing"]);
-    let pod_route = |key: &Key| matches!(key, Key::Route(dst, _) if dst.to_string() == "10.0.0.2/32");
+    let pod_route = |key: &Key| matches!(key, Key::Route(route) if route.dst.to_string() == "10.0.0.2/32");
     let found = check(|host, _| remove_rows(host, pod_route), &listed());
     assert_eq!(found, ["route 10.0.0.2/32 on tt0123456789ab is missing"]);
     let link = |key: &Key| matches!(key, Key::Link(_));

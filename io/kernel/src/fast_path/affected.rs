@@ -10,13 +10,14 @@ use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::RouteMessage;
 use tartan_bpf::Subject;
 use tartan_dataplane::nftables::Value;
-use tartan_dataplane::{LinkKind, Row, Step, services};
+use tartan_dataplane::{LinkKind, RoutingRule, Row, Step, egress, services};
 use tartan_model::{Cidr, IfName, Mac};
 
 use super::neighbors::Neighbors;
 use crate::events::{RTM_DELNETCONF, RTM_NEWNETCONF};
 use crate::marks::is_pod_link_name;
 use crate::read::{Links, oif, route_key, to_mac};
+use crate::routing_rules;
 use crate::rtnl::Message;
 
 /// Each subject costs a system call, so more than this many invalidate the whole cache.
@@ -56,21 +57,27 @@ impl Affected {
                 links.indexes().find(|(name, _)| *name == link).map(|(_, index)| Subject::Link(index));
             is_pods(link).then(|| Vec::from_iter(index))
         };
+        let address = |value: &Value| if let Value::Address(it) = value { Some(*it) } else { None };
         if *self == Affected::All {
             return;
         }
         self.add(match row {
             // The rules for Services see only the first packet of a connection.
             Row::Element(element) if element.table == services::TABLE => Some(Vec::new()),
+            // Each of these elements concerns only the pod or the host whose address comes first.
+            Row::Element(element) if element.table == egress::TABLE => {
+                element.values.first().and_then(address).map(|first| vec![Subject::Address(first)])
+            }
             Row::Element(element) => element.link().and_then(of_link).map(|mut subjects| {
-                let address = |value: &Value| if let Value::Address(it) = value { Some(*it) } else { None };
                 subjects.extend(element.values.iter().filter_map(address).map(Subject::Address));
                 subjects
             }),
             Row::Sysctl(sysctl) => sysctl.key.managed_link().and_then(of_link),
             Row::Link(link) => of_link(&link.name),
             // The kernel's notifications describe these changes.
-            Row::Policy(_) | Row::Fdb(_) | Row::PortMac(_) | Row::Neighbor(_) => Some(Vec::new()),
+            Row::Policy(_) | Row::Fdb(_) | Row::PortMac(_) | Row::Neighbor(_) | Row::RoutingRule(_) => {
+                Some(Vec::new())
+            }
             Row::Qdisc(_) | Row::Address(_) | Row::Route(_) => {
                 row.links().next().is_some_and(is_pods).then(Vec::new)
             }
@@ -110,6 +117,10 @@ fn of_message(message: &Message<'_>, links: &Links) -> Option<Vec<Subject>> {
         _ => match message.parse().ok()? {
             Parsed::NewRoute(route) | Parsed::DelRoute(route) => of_route(&route, links),
             Parsed::NewNeighbour(entry) | Parsed::DelNeighbour(entry) => of_fdb_entry(&entry),
+            Parsed::NewRule(rule) | Parsed::DelRule(rule) => match routing_rules::decode(&rule)? {
+                RoutingRule::Lookup { source, .. } => Some(vec![Subject::Address(source)]),
+                RoutingRule::SkipUnmarked(_) | RoutingRule::End(_) => None,
+            },
             _ => None,
         },
     }

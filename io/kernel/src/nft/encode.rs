@@ -10,7 +10,7 @@ use tartan_dataplane::nftables::{
 };
 use tartan_model::Family;
 
-use super::fields::{FieldSource, source_of};
+use super::fields::{FieldSource, hop_limit_offset, source_of};
 use super::set_types;
 use super::socket::Batch;
 use super::uapi::*;
@@ -332,10 +332,12 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
         Statement::RedirectTo(address) => {
             vec![
                 immediate(NFT_REG32_00, &octets(*address)),
-                expression("nat", dnat_to_register(Family::of(*address))),
+                expression("nat", nat_to_register(NFT_NAT_DNAT, Family::of(*address))),
             ]
         }
         Statement::SetPort(field, port) => set_port(*field, *port),
+        Statement::SetHopLimit(family, hops) => set_hop_limit(*family, *hops),
+        Statement::TranslateSource(family, map, fields) => snat(*family, map, fields),
         Statement::Verdict(it) => vec![verdict(it)],
         Statement::Comment(_) => Vec::new(),
     }
@@ -510,20 +512,26 @@ fn address_type(flags: u32) -> Attributes {
 fn dnat(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
     // The port is in the register after the address, which takes one register for IPv4 and four for IPv6.
     let registers = u32::from(family.bits()) / 32;
-    let data = dnat_to_register(family).number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + registers);
+    let data = nat_to_register(NFT_NAT_DNAT, family).number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + registers);
     let mut all = lookup_fields(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00));
     all.push(expression("nat", data));
     all
 }
 
-/// Returns the attributes of a DNAT to the address in the first register.
-fn dnat_to_register(family: Family) -> Attributes {
+/// Looks up the fields in a map, and SNATs the connection to the address found there.
+fn snat(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
+    let mut all = lookup_fields(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00));
+    all.push(expression("nat", nat_to_register(NFT_NAT_SNAT, family)));
+    all
+}
+
+/// Returns the attributes of a translation (`NFT_NAT_SNAT` or `NFT_NAT_DNAT`) to the address in the first register.
+fn nat_to_register(kind: u32, family: Family) -> Attributes {
     let number = match family {
         Family::Ipv4 => NFPROTO_IPV4,
         Family::Ipv6 => NFPROTO_IPV6,
     };
-    let data =
-        Attributes::default().number(NFTA_NAT_TYPE, NFT_NAT_DNAT).number(NFTA_NAT_FAMILY, number.into());
+    let data = Attributes::default().number(NFTA_NAT_TYPE, kind).number(NFTA_NAT_FAMILY, number.into());
     data.number(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00)
 }
 
@@ -537,6 +545,21 @@ fn set_port(field: Field, port: u16) -> Vec<Attributes> {
         .number(NFTA_PAYLOAD_LEN, 2)
         .number(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
     vec![immediate(NFT_REG32_00, &port.to_be_bytes()), expression("payload", data)]
+}
+
+/// Overwrites the hop limit. For IPv4, the kernel also updates the header's checksum.
+fn set_hop_limit(family: Family, hops: u8) -> Vec<Attributes> {
+    const IPV4_CHECKSUM_OFFSET: u32 = 10;
+    let mut data = Attributes::default()
+        .number(NFTA_PAYLOAD_SREG, NFT_REG32_00)
+        .number(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER)
+        .number(NFTA_PAYLOAD_OFFSET, hop_limit_offset(family))
+        .number(NFTA_PAYLOAD_LEN, 1);
+    if family == Family::Ipv4 {
+        data = data.number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+        data = data.number(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM_OFFSET);
+    }
+    vec![immediate(NFT_REG32_00, &[hops]), expression("payload", data)]
 }
 
 fn count(set: &str) -> Attributes {

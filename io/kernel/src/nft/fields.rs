@@ -45,7 +45,7 @@ pub(super) fn source_of(field: Field) -> FieldSource {
         Field::CtDestinationPort(of) | Field::CtDestinationPortBits(of, _) => {
             ct(NFT_CT_PROTO_DST, Some(of), 2)
         }
-        Field::Ipv6HopLimit => payload(NFT_PAYLOAD_NETWORK_HEADER, 7, 1),
+        Field::HopLimit(family) => payload(NFT_PAYLOAD_NETWORK_HEADER, hop_limit_offset(family), 1),
         Field::Ipv6DestinationHead => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 2),
         Field::Iifname => FieldSource::Meta { key: NFT_META_IIFNAME, length: 16 },
         Field::Oifname => FieldSource::Meta { key: NFT_META_OIFNAME, length: 16 },
@@ -82,5 +82,13 @@ pub(super) fn source_of(field: Field) -> FieldSource {
         Field::Raw { offset, length } => payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset.into(), length.into()),
         Field::WasDecrypted => FieldSource::Meta { key: NFT_META_SECPATH, length: 1 },
         Field::WillBeEncrypted => FieldSource::Route { key: NFT_RT_XFRM, length: 1 },
+    }
+}
+
+/// Returns the offset of [`Field::HopLimit`] in the IP header.
+pub(super) const fn hop_limit_offset(family: Family) -> u32 {
+    match family {
+        Family::Ipv4 => 8,
+        Family::Ipv6 => 7,
     }
 }

@@ -243,7 +243,12 @@ pub(crate) const NFTA_PAYLOAD_BASE: u16 = 2;
 pub(crate) const NFTA_PAYLOAD_OFFSET: u16 = 3;
 pub(crate) const NFTA_PAYLOAD_LEN: u16 = 4;
 pub(crate) const NFTA_PAYLOAD_SREG: u16 = 5;
+pub(crate) const NFTA_PAYLOAD_CSUM_TYPE: u16 = 6;
+pub(crate) const NFTA_PAYLOAD_CSUM_OFFSET: u16 = 7;
 pub(crate) const NFTA_PAYLOAD_CSUM_FLAGS: u16 = 8;
+
+// enum nft_payload_csum_types
+pub(crate) const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 
 // enum nft_payload_csum_flags
 pub(crate) const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
@@ -314,6 +319,7 @@ pub(crate) const NFTA_LOG_GROUP: u16 = 1;
 pub(crate) const NFTA_LOG_PREFIX: u16 = 2;
 
 // enum nft_nat_types
+pub(crate) const NFT_NAT_SNAT: u32 = 0;
 pub(crate) const NFT_NAT_DNAT: u32 = 1;
 
 // enum nft_nat_attributes

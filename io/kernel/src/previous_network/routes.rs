@@ -27,7 +27,7 @@ impl MainRoute {
     pub(super) fn all(rtnl: &mut Rtnl) -> Result<Vec<MainRoute>, KernelError> {
         let mut routes = Vec::new();
         for family in Family::ALL {
-            for message in tables::dump_routes(rtnl, family, None)?.messages() {
+            for message in tables::dump_routes(rtnl, family)?.messages() {
                 if let Ok(RouteNetlinkMessage::NewRoute(route)) = message.parse() {
                     routes.extend(MainRoute::read(route, family));
                 }

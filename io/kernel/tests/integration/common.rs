@@ -8,7 +8,7 @@ use tartan_dataplane::{
     RouteKind, Row, Scope, Step,
 };
 use tartan_kernel::{Kernel, Marks, Rtnl, netns};
-use tartan_model::{Family, IfName};
+use tartan_model::IfName;
 
 static NEXT_ID: AtomicU32 = AtomicU32::new(0);
 
@@ -60,6 +60,11 @@ pub(crate) fn run_in_netns(scratch: &Scratch, command: &[&str]) -> String {
         .expect("ip is installed");
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Runs a shell script in a namespace, asserts that each of its commands succeeds, and returns its standard output.
+pub(crate) fn shell(scratch: &Scratch, script: &str) -> String {
+    run_in_netns(scratch, &["sh", "-ec", script])
 }
 
 pub(crate) fn ifname(name: &str) -> IfName {
@@ -134,8 +139,7 @@ pub(crate) fn blackhole(dst: &str) -> Route {
 }
 
 fn route(dst: &str, kind: RouteKind) -> Route {
-    let dst: tartan_model::Cidr = dst.parse().unwrap();
-    Route { dst, metric: Route::default_metric(Family::of(dst.first())), kind, source: None, mtu: None }
+    Route::new(dst.parse().unwrap(), kind)
 }
 
 pub(crate) fn create(row: impl Into<Box<Row>>) -> Step {

@@ -7,7 +7,7 @@ use std::num::NonZeroU8;
 use tartan_dataplane::antispoof::{MACS, NODES, SOURCES, TUNNEL_PORTS};
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::*;
-use tartan_model::{Cidr, IfName, Mac, Mtu};
+use tartan_model::{Cidr, Family, IfName, Mac, Mtu};
 
 /// Name of a bridge that Tartan does not own.
 pub(crate) const FOREIGN_BRIDGE: &str = "tartan7";
@@ -84,9 +84,9 @@ pub(crate) fn filter(dice: &mut Dice<'_>) -> Row {
     }
 }
 
-/// Generates a row that depends on one of `links`, or on a random link if `links` is empty.
+/// Generates a routing rule, or a row that depends on one of `links`, or on a random link if `links` is empty.
 pub(crate) fn standing(dice: &mut Dice<'_>, links: &[IfName]) -> Row {
-    let table = dice.roll(12);
+    let table = dice.roll(14);
     let on = dice.pick(links).unwrap_or_else(|| any_name(dice));
     match table {
         0..2 => Row::Address(address(dice, on)),
@@ -99,6 +99,7 @@ pub(crate) fn standing(dice: &mut Dice<'_>, links: &[IfName]) -> Row {
             Row::Flood(Flood { link, dst })
         }
         7 => Row::PortMac(port_mac(dice)),
+        8 => Row::RoutingRule(routing_rule(dice)),
         _ => Row::Route(route(dice, on)),
     }
 }
@@ -250,5 +251,24 @@ pub(crate) fn route(dice: &mut Dice<'_>, on: IfName) -> Route {
     let source = (dice.roll(5) < 2).then(|| ip(dice.word(sources)));
     let metric = if dice.roll(4) == 3 { 8400 } else { Route::default_metric(dst.family()) };
     let mtu = (kind != RouteKind::Blackhole && dice.roll(4) == 3).then(|| Mtu::try_from(1300).unwrap());
-    Route { dst, metric, kind, source, mtu }
+    let route = Route { metric, source, mtu, ..Route::new(dst, kind) };
+    match dice.roll(6) {
+        4 => Route { table: other_table(dice), ..route },
+        5 => Route { dst: Cidr::everything(dst.family()), table: other_table(dice), ..route },
+        _ => route,
+    }
+}
+
+/// Picks a routing table other than the main one.
+fn other_table(dice: &mut Dice<'_>) -> RouteTable {
+    RouteTable::new(8400 + u32::from(dice.roll(2))).unwrap()
+}
+
+fn routing_rule(dice: &mut Dice<'_>) -> RoutingRule {
+    let source = ip(dice.word(&["10.0.1.5", "10.0.1.6", "fd00::5"]));
+    match dice.roll(4) {
+        0 => RoutingRule::End(Family::of(source)),
+        1 => RoutingRule::SkipUnmarked(Family::of(source)),
+        _ => RoutingRule::Lookup { source, table: other_table(dice) },
+    }
 }

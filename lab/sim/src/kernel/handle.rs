@@ -312,7 +312,7 @@ impl NodeKernel for FakeKernel {
     fn route_to(&mut self, address: IpAddr) -> Option<RouteMatch> {
         let state = self.state();
         let routes = state.rows.iter().filter_map(|row| match row {
-            Row::Route(route) if route.dst.contains(address) => Some(route),
+            Row::Route(route) if route.table.is_main() && route.dst.contains(address) => Some(route),
             _ => None,
         });
         let best = routes.max_by_key(|route| (route.dst.length(), Reverse(route.metric)))?;

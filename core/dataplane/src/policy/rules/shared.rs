@@ -137,15 +137,18 @@ pub(super) fn accept_current_epoch() -> Rule {
 /// routed (RFC 4861, section 7.1). MLD must be addressed to a link-local multicast group.
 pub(super) fn neighbor_discovery() -> [Rule; 3] {
     let to_the_link = || is(Field::Ipv6DestinationHead, &[0xff, 0x02]);
-    [(133, 136, is(Field::Ipv6HopLimit, &[255])), (130, 132, to_the_link()), (143, 143, to_the_link())].map(
-        |(first, last, check)| {
-            vec![
-                is_family(Family::Ipv6),
-                is(Field::Protocol, ICMPV6),
-                Statement::Between(Field::IcmpType, first, last),
-                check,
-                ACCEPT,
-            ]
-        },
-    )
+    [
+        (133, 136, is(Field::HopLimit(Family::Ipv6), &[255])),
+        (130, 132, to_the_link()),
+        (143, 143, to_the_link()),
+    ]
+    .map(|(first, last, check)| {
+        vec![
+            is_family(Family::Ipv6),
+            is(Field::Protocol, ICMPV6),
+            Statement::Between(Field::IcmpType, first, last),
+            check,
+            ACCEPT,
+        ]
+    })
 }

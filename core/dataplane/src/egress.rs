@@ -1,0 +1,94 @@
+//! The nftables table and the routes that take a pod's connections through an egress gateway.
+//!
+//! The pod's node *steers* a selected packet: it marks the packet, and a routing rule leads it to the gateway's node with
+//! the pod's address as its source. The gateway *serves* the pod: it translates the source to the egress address. After
+//! all NAT, both nodes drop a marked packet that would leave in any other way.
+//!
+//! Between the two nodes, packets have a hop limit of 1, and only a node that expects them raises it again. A gateway that
+//! has rebooted or does not know the pod yet therefore drops the packets instead of forwarding them with another source.
+
+mod rules;
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use tartan_model::{Cidr, Family};
+
+use crate::nftables::KeyType::{Address, Prefix};
+use crate::nftables::{ByFamily, Data, Set, TableId};
+use crate::{RouteTable, RoutingRule, Row, by_family};
+pub(crate) use rules::selected_connections;
+pub use rules::table;
+
+pub const TABLE: TableId = TableId::inet("tartan.egress");
+
+/// The link-local, multicast and broadcast ranges, each as its first address and its prefix length.
+const NOT_ROUTED: [(IpAddr, u8); 5] = [
+    (IpAddr::V4(Ipv4Addr::new(169, 254, 0, 0)), 16),
+    (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
+    (IpAddr::V4(Ipv4Addr::BROADCAST), 32),
+    (IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10),
+    (IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
+];
+
+/// The selected pods of this node, and the pods of other nodes that this node serves.
+static SELECTED: ByFamily = by_family!("selected", |name, F| Set::new(name, &[Address(F)]));
+/// Pairs each selected pod of this node with its selected destinations.
+static DESTINATIONS: ByFamily =
+    by_family!("destinations", |name, F| Set::new(name, &[Address(F), Prefix(F)]).intervals());
+/// Maps a pod to the source with which its packets leave this node.
+static SOURCES: ByFamily =
+    by_family!("translations", |name, F| Set::new(name, &[Address(F)]).with(Data::Values(&[Address(F)])));
+/// Pairs each pod that this node serves with its egress address.
+static SERVED: ByFamily = by_family!("served", |name, F| Set::new(name, &[Address(F); 2]));
+/// The destinations that are never steered, each range paired with itself.
+static EXEMPT: ByFamily = by_family!("exempt", |name, F| Set::new(name, &[Prefix(F); 2]).intervals());
+/// The addresses of all nodes, which are never steered either.
+pub static NODES: ByFamily = by_family!("nodes", |name, F| Set::new(name, &[Address(F)]));
+/// The addresses of all pods of this node, whether they are selected or not.
+pub static LOCAL_PODS: ByFamily = by_family!("local", |name, F| Set::new(name, &[Address(F)]));
+/// The addresses of the gateways that this node reaches without a tunnel.
+pub static DIRECT_GATEWAYS: ByFamily = by_family!("direct", |name, F| Set::new(name, &[Address(F)]));
+/// The egress addresses that this node may announce. Only replies are accepted for them.
+pub static FLOATING: ByFamily = by_family!("floating", |name, F| Set::new(name, &[Address(F)]));
+
+/// Returns the rows that select the connections of a local pod to these destinations. The
+/// connections are dropped unless the pod is also [steered] or [served].
+pub fn selected(pod: IpAddr, destinations: &[Cidr]) -> Vec<Row> {
+    let mut rows = vec![SELECTED.element(TABLE, (pod,))];
+    for destination in Cidr::aggregate(destinations.iter().copied()) {
+        if destination.family() == Family::of(pod) {
+            rows.push(DESTINATIONS.element(TABLE, (pod, destination)));
+        }
+    }
+    rows
+}
+
+/// Returns the rows that send the selected connections of a local pod to the gateway that `table` has a default route to.
+pub fn steered(pod: IpAddr, table: RouteTable) -> [Row; 4] {
+    [
+        // Translating the source to itself keeps later chains from masquerading the connection.
+        SOURCES.element(TABLE, (pod, pod)),
+        Row::RoutingRule(RoutingRule::End(Family::of(pod))),
+        Row::RoutingRule(RoutingRule::SkipUnmarked(Family::of(pod))),
+        Row::RoutingRule(RoutingRule::Lookup { source: pod, table }),
+    ]
+}
+
+/// Returns the rows that make this node the gateway of a pod, which may run on any node. `address` is the egress address
+/// in the family of `pod`.
+pub fn served(pod: IpAddr, address: IpAddr) -> [Row; 3] {
+    [
+        SELECTED.element(TABLE, (pod,)),
+        SOURCES.element(TABLE, (pod, address)),
+        SERVED.element(TABLE, (pod, address)),
+    ]
+}
+
+/// Returns the rows that exempt the address pools, and the destinations that no router forwards to.
+pub fn exempt(pools: &[Cidr]) -> Vec<Row> {
+    let mut ranges = pools.to_vec();
+    for (first, length) in NOT_ROUTED {
+        ranges.extend(Cidr::containing(first, length));
+    }
+    Cidr::aggregate(ranges).into_iter().map(|range| EXEMPT.element(TABLE, (range, range))).collect()
+}

@@ -23,6 +23,7 @@ use crate::conntrack::Conntrack;
 use crate::denials::DenialLog;
 use crate::event::{Event, Events};
 use crate::flows::{Archive, FlowLog};
+use crate::gateways::Gateways;
 use crate::health::{HealthPublisher, Prober};
 use crate::installation::Installation;
 use crate::kernel::{Freshness, KernelSync, Needs, NodeKernel, UplinkConfig};
@@ -94,6 +95,7 @@ pub struct Agent<K> {
     conntrack: Conntrack,
     routing: Routing,
     services: Services,
+    gateways: Gateways,
     pods: Pods,
     proxies: Proxies,
     names: NameStatus,
@@ -158,6 +160,7 @@ impl<K: NodeKernel> Agent<K> {
             conntrack: Conntrack::new(parts.swept_file, now)?,
             routing: Routing::new(parts.routes),
             services,
+            gateways: Gateways::new(now)?,
             pods,
             proxies: Proxies::new(parts.authorizer),
             names,
@@ -191,6 +194,13 @@ impl<K: NodeKernel> Agent<K> {
     pub(crate) fn read_lookups(&mut self, file: PathBuf) {
         if let Some(kernel) = self.kernel.kernel().real() {
             self.lookups = Lookups::start(kernel, &mut self.state, file);
+        }
+    }
+
+    /// Makes the agent keep the active nodes of the egress gateways in a file, for the next agent.
+    pub(crate) fn keep_gateways_in(&mut self, file: PathBuf) {
+        if let Some(kernel) = self.kernel.kernel().real() {
+            self.gateways.restore(file, kernel, &mut self.state);
         }
     }
 
@@ -285,6 +295,7 @@ impl<K: NodeKernel> Agent<K> {
         self.kernel.register(&mut polls);
         self.conntrack.register(&mut polls);
         self.services.register(&mut polls);
+        self.gateways.register(&mut polls);
         self.prober.register(&mut polls);
         self.denials.register(&mut polls);
         self.flows.register(&mut polls);
@@ -345,6 +356,10 @@ impl<K: NodeKernel> Agent<K> {
             self.kernel.settle_fast_path(self.state.world(), !self.prober.needs_checksums(), now);
             self.conntrack.settle(&mut self.state, self.kernel.kernel(), now);
             self.services.settle(&mut self.state, &mut self.kernel, &self.cluster, now);
+            let is_connected = self.cluster.connection().is_ok();
+            if self.gateways.settle(&mut self.state, &mut self.kernel, &self.routing, is_connected, now) {
+                self.flows.invalidate();
+            }
             timer.lap("kernel");
             // Peers deny this node's probes until they have its record, so publishing must not wait for the cache.
             self.cluster.reconcile();
@@ -453,6 +468,7 @@ impl<K: NodeKernel> Agent<K> {
             }
             self.cluster.set_desired(&scope, &mut decision, &mut self.state);
             self.routing.note(&scope);
+            self.gateways.note(&scope);
             self.tunnel.note(&scope);
             self.wireguard.note(&scope);
             if scope == Scope::Node {
@@ -481,6 +497,7 @@ impl<K: NodeKernel> Agent<K> {
             conntrack: &self.conntrack,
             routing: &self.routing,
             services: &self.services,
+            gateways: &self.gateways,
             pods: &self.pods,
             proxies: &self.proxies,
             names: &self.names,

@@ -12,6 +12,7 @@ mod credentials;
 mod denials;
 pub mod event;
 mod flows;
+mod gateways;
 mod health;
 mod held_ports;
 pub mod installation;

@@ -169,6 +169,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
         services: config.services.clone(),
     };
     let mut agent = Agent::build(parts, Instant::now())?;
+    agent.keep_gateways_in(config.run_dir.join("gateways.json"));
     agent.read_lookups(config.run_dir.join("lookups.json"));
     agent.use_wireguard(WireGuardConfig {
         key_file: config.state_dir.join("wireguard.key"),

@@ -87,7 +87,8 @@ impl WireGuard {
     /// Marks the peers as stale if they may depend on `scope`, a recomputed part of the desired state.
     pub(crate) fn note(&mut self, scope: &Scope) {
         if let Some(device) = &mut self.device {
-            device.is_stale |= matches!(scope, Scope::Node | Scope::Network(_) | Scope::Peer(_));
+            device.is_stale |=
+                matches!(scope, Scope::Node | Scope::Network(_) | Scope::Peer(_) | Scope::Gateways);
         }
     }
 

@@ -123,6 +123,9 @@ pub struct Explanation {
     /// How the client has looked up the server. Set if the server was given by name, or if the client has rules by name.
     #[serde(default)]
     pub lookup: Option<LookupState>,
+    /// The source address that the server sees, if an egress gateway translates the connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress_address: Option<IpAddr>,
 }
 
 /// Whether a pod's DNS lookups let a rule by name allow a server.

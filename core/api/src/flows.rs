@@ -228,6 +228,9 @@ pub struct Party {
     /// True if all those lookups had expired when the connection began, so that no rule by name would allow it.
     #[serde(rename = "lookup_expired", skip_serializing_if = "std::ops::Not::not")]
     pub is_lookup_expired: bool,
+    /// The source address that this server sees, if an egress gateway translates the client's connections.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress_address: Option<IpAddr>,
 }
 
 impl Party {

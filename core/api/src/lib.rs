@@ -13,6 +13,7 @@ pub mod docker;
 pub mod explain;
 pub mod flows;
 mod forecast;
+pub mod gateways;
 pub mod mesh;
 pub mod netavark;
 pub mod prev;

@@ -83,6 +83,8 @@ pub enum Request {
     Routes,
     /// Returns a list of [`crate::services::ServiceRow`].
     Services,
+    /// Returns a list of [`crate::gateways::GatewayRow`].
+    EgressGateways,
     /// Deletes the rules that kube-proxy has left. Returns a [`crate::services::RemovedRules`].
     RemoveKubeProxyRules,
     /// Returns a list of [`crate::verb::BgpPeerRow`].

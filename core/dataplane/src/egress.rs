@@ -32,7 +32,7 @@ const NOT_ROUTED: [(IpAddr, u8); 5] = [
 
 /// The selected pods of this node, and the pods of other nodes that this node serves.
 static SELECTED: ByFamily = by_family!("selected", |name, F| Set::new(name, &[Address(F)]));
-/// Pairs each selected pod of this node with its selected destinations.
+/// Pairs each selected pod of this node, and each egress address that it can serve, with the selected destinations.
 static DESTINATIONS: ByFamily =
     by_family!("destinations", |name, F| Set::new(name, &[Address(F), Prefix(F)]).intervals());
 /// Maps a pod to the source with which its packets leave this node.
@@ -54,10 +54,16 @@ pub static FLOATING: ByFamily = by_family!("floating", |name, F| Set::new(name, 
 /// Returns the rows that select the connections of a local pod to these destinations. The
 /// connections are dropped unless the pod is also [steered] or [served].
 pub fn selected(pod: IpAddr, destinations: &[Cidr]) -> Vec<Row> {
-    let mut rows = vec![SELECTED.element(TABLE, (pod,))];
+    [vec![SELECTED.element(TABLE, (pod,))], destinations_of(pod, destinations)].concat()
+}
+
+/// Returns the rows that list the selected destinations of a source. An egress address reaches no others, also if this node's
+/// information about a pod is outdated.
+pub fn destinations_of(source: IpAddr, destinations: &[Cidr]) -> Vec<Row> {
+    let mut rows = Vec::new();
     for destination in Cidr::aggregate(destinations.iter().copied()) {
-        if destination.family() == Family::of(pod) {
-            rows.push(DESTINATIONS.element(TABLE, (pod, destination)));
+        if destination.family() == Family::of(source) {
+            rows.push(DESTINATIONS.element(TABLE, (source, destination)));
         }
     }
     rows
@@ -91,4 +97,10 @@ pub fn exempt(pools: &[Cidr]) -> Vec<Row> {
         ranges.extend(Cidr::containing(first, length));
     }
     Cidr::aggregate(ranges).into_iter().map(|range| EXEMPT.element(TABLE, (range, range))).collect()
+}
+
+/// Returns true if a destination is in the ranges that [`exempt`] returns.
+pub fn is_exempt(pools: &[Cidr], address: IpAddr) -> bool {
+    let not_routed = NOT_ROUTED.into_iter().filter_map(|(first, length)| Cidr::containing(first, length));
+    pools.iter().copied().chain(not_routed).any(|range| range.contains(address))
 }

@@ -74,6 +74,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             false => Effects::default(),
         },
         Update::Services(update) => dirty(world.services.apply(update)),
+        Update::Gateways(update) => dirty([world.gateways.apply(update)]),
 
         // Other nodes, networks, and the objects that configure them.
         Update::Node(id, node) => cluster::set_node(world, id, node),

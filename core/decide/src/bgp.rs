@@ -28,7 +28,7 @@ use crate::{Choice, PeerRoutes, Scope, World, paths};
 const HOLD_TIME: u16 = 90;
 
 /// The graceful restart time: peers keep this node's routes for this many seconds while its agent restarts.
-const RESTART_TIME: u16 = 120;
+pub(crate) const RESTART_TIME: u16 = 120;
 
 /// Maximum number of prefixes accepted from another node in the node-to-node mesh.
 const MAX_BLOCKS: usize = 10_000;
@@ -128,7 +128,7 @@ pub(crate) fn has_router(world: &World, node: &Node) -> bool {
 }
 
 /// Returns the addresses of a node's routers. A BGPPeer that selects other nodes instead of naming an address yields `None`.
-fn routers_of(world: &World, node: &Node) -> Vec<Option<IpAddr>> {
+pub(crate) fn routers_of(world: &World, node: &Node) -> Vec<Option<IpAddr>> {
     let labels = world.objects.node_labels(node);
     let of_networks = world.networks.with_bgp(&world.local).flat_map(|(_, bgp)| &bgp.peers);
     let specs = world.objects.all::<calico::BgpPeer>().map(|peer| &peer.spec);
@@ -196,7 +196,8 @@ pub fn routers_off_uplink(world: &World) -> Vec<IpAddr> {
     bgp_routers(world).chain(gateways_to_peers(world).into_values()).filter(is_off).collect()
 }
 
-/// Returns the prefixes that this node announces, with their communities: its address blocks and the Service ranges.
+/// Returns the prefixes that this node announces, with their communities: its address blocks, the Service ranges, and the
+/// addresses of the egress gateways that it serves.
 pub fn bgp_prefixes(world: &World) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
     let own = world.objects.bgp_configuration(&format!("{NODE_PREFIX}{}", world.local.name()));
     let own = own.filter(|own| !own.prefix_advertisements.is_empty());
@@ -207,15 +208,18 @@ pub fn bgp_prefixes(world: &World) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
     };
     let networks = world.networks.with_bgp(&world.local);
     let blocks = networks.flat_map(|(network, _)| world.ipam.served_blocks(&network.name, &world.local.id()));
-    let prefixes = blocks.chain(services::announced(world));
+    let egress = world.gateways.steering().announced.iter().copied().map(Cidr::host);
+    let prefixes = blocks.chain(services::announced(world)).chain(egress);
     prefixes.map(|prefix| (prefix, communities(&prefix))).collect()
 }
 
 /// Returns true if external routers can fail over to other nodes for some of this node's prefixes, namely the Service
-/// ranges.
+/// ranges and the egress addresses.
 pub fn has_bgp_failover(world: &World) -> bool {
     let has_router = bgp_routers(world).next().is_some();
-    has_router && world.peers.iter().next().is_some() && !services::announced(world).is_empty()
+    let has_movable =
+        || !services::announced(world).is_empty() || !world.gateways.steering().announced.is_empty();
+    has_router && world.peers.iter().next().is_some() && has_movable()
 }
 
 /// Returns the blocks of another node whose routes are learned over BGP instead of being installed from the store's

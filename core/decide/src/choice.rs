@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use tartan_dataplane::policy::PolicyRow;
 use tartan_model::{
@@ -54,6 +55,8 @@ pub enum Choice {
     Policy(Vec<PolicyRow>),
     /// The rows of one Service, or those that all Services share.
     Services(Vec<tartan_dataplane::Row>),
+    /// The rows of one scope of egress gateways.
+    Gateways(Vec<tartan_dataplane::Row>),
 }
 
 /// The desired node-wide settings.
@@ -61,6 +64,8 @@ pub enum Choice {
 pub struct NodeChoice {
     /// The settings of the table for Services, if the node needs it.
     pub services: Option<tartan_dataplane::services::Options>,
+    /// True if the node needs the table for egress gateways.
+    pub has_gateways: bool,
     /// The address families for which forwarding is enabled.
     pub forward: Vec<Family>,
     /// The link that must keep accepting IPv6 router advertisements although forwarding is enabled.
@@ -131,6 +136,8 @@ pub struct NetworkChoice {
     pub shared_tunnels: Vec<(IfName, Family)>,
     /// True if a packet may arrive through a tunnel while its reply takes another path.
     pub loose_rp_filter: bool,
+    /// True if IPv4 replies from outside the cluster may arrive through a tunnel, because they come from an egress gateway.
+    pub has_gateways: bool,
     /// True if a host port on 127.0.0.1 is forwarded to a pod on the bridge.
     pub has_loopback_ports: bool,
     /// True once all nodes are known, so that VXLAN packets from any other source can be dropped.
@@ -260,6 +267,8 @@ pub struct EndpointChoice {
     pub extra_sources: Vec<Cidr>,
     /// The Service addresses that the pod routes through this interface.
     pub service_routes: Vec<Cidr>,
+    /// The destinations that the pod reaches only through an egress gateway, or `None` if no gateway exists.
+    pub gateway_destinations: Option<Arc<[Cidr]>>,
     /// The rows that enforce policies on this interface.
     pub policy_rows: Vec<PolicyRow>,
 }

@@ -101,8 +101,8 @@ pub enum Condition {
     PodsMatchHosts { addresses: Names, nodes: Names },
     /// An egress policy selects a container that has extra addresses.
     #[error(
-        "{pod} cannot send from its extra addresses, because an egress policy selects it and such packets would evade the \
-         policy; exempt the container from egress policies, or remove its option extra-addresses"
+        "{pod} cannot send from its extra addresses, because an egress policy or an EgressGateway selects it, which \
+         such packets would evade; exempt the container, or remove its option extra-addresses"
     )]
     ExtraAddressesBlocked { pod: PodName },
     /// Pods on two nodes have the same address, because one node assigned it without knowing about the other pod.
@@ -204,6 +204,12 @@ pub enum Condition {
         "the agents of {nodes} do not implement Services; upgrade them, and keep kube-proxy until then if you use it"
     )]
     LackingServices { nodes: Names },
+    /// The selected connections of this node's pods cannot leave through their egress gateway.
+    #[error("EgressGateway {gateway} drops its pods' connections: {reason}")]
+    GatewayUnavailable { gateway: Name, reason: String },
+    /// An egress gateway has a problem that does not affect this node's pods, or that may be intended.
+    #[error("EgressGateway {gateway}: {reason}")]
+    GatewayWarning { gateway: Name, reason: String },
     /// An IPPool is for load balancers, but nothing assigns its addresses.
     #[error("IPPool {pool} has no effect: no network has Services; set `services: true` in a ClusterNetwork")]
     IdleLoadBalancerPool { pool: Name },
@@ -262,6 +268,15 @@ pub enum Condition {
 }
 
 impl Condition {
+    /// Returns the condition for an egress gateway that does not work.
+    pub(crate) fn gateway_fault(gateway: Name, reason: String, has_local_pods: bool) -> Condition {
+        if has_local_pods {
+            Condition::GatewayUnavailable { gateway, reason }
+        } else {
+            Condition::GatewayWarning { gateway, reason }
+        }
+    }
+
     /// Returns the stable, machine-readable code of the condition.
     pub fn code(&self) -> Code {
         match self {
@@ -299,6 +314,8 @@ impl Condition {
             Condition::IdleLoadBalancerPool { .. } => Code::IpPoolWithoutEffect,
             Condition::ServiceNotServed { .. } => Code::ServiceNotServed,
             Condition::LackingServices { .. } => Code::NodesLackServices,
+            Condition::GatewayUnavailable { .. } => Code::EgressGatewayUnavailable,
+            Condition::GatewayWarning { .. } => Code::EgressGatewayProblem,
             Condition::NoFilter { .. } => Code::BgpFilterMissing,
             Condition::NoSession { .. } => Code::BgpSessionNotConfigured,
             Condition::IdlePeers { .. } => Code::BgpPeerWithoutEffect,

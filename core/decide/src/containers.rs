@@ -12,7 +12,7 @@ use tartan_objects::network::Network;
 use crate::ipam::request::has_pool;
 use crate::networks::egress::without;
 use crate::policy::endpoints::EndpointId;
-use crate::{Condition, Refused, World};
+use crate::{Condition, Refused, World, gateways};
 
 /// The ClusterNetwork behind the Docker network `tartan`.
 const DOCKER_NETWORK: &str = "default";
@@ -44,23 +44,24 @@ pub fn docker_subnets(world: &World) -> Vec<Cidr> {
     if subnets.iter().any(|subnet| subnet.family() == Family::Ipv4) { subnets } else { Vec::new() }
 }
 
-/// Returns true if an interface is blocked because the labels that policies need have not been reported yet.
+/// Returns true if an interface is blocked because the labels that policies or egress gateways need have not been reported yet.
 pub fn awaits_labels(world: &World, endpoint: &Endpoint) -> bool {
     endpoint.container.as_ref().is_some_and(|container| container.awaits_labels)
-        && world.networks.has_policy(&endpoint.network)
+        && (world.networks.has_policy(&endpoint.network) || gateways::exist(world))
 }
 
 pub(crate) fn has_foreign_network(endpoint: &Endpoint) -> bool {
     endpoint.container.as_ref().is_some_and(|container| container.other_networks == OtherNetworks::Foreign)
 }
 
-/// Returns this node's containers that a policy isolates, although they are also in a network of another driver.
+/// Returns this node's containers that a policy isolates or an egress gateway selects, although they are also in a
+/// network of another driver.
 pub fn bypassing_containers(world: &World) -> BTreeSet<&PodName> {
     let mut found = BTreeSet::new();
     for endpoint in world.workloads.in_service().filter(|endpoint| has_foreign_network(endpoint)) {
         let identities =
             world.policy.engine().identities_of(&EndpointId::pod(world.local.id(), &endpoint.key));
-        if identities.iter().any(Option::is_some) {
+        if identities.iter().any(Option::is_some) || world.gateways.of_interface(&endpoint.key).is_some() {
             found.insert(&endpoint.pod);
         }
     }
@@ -92,7 +93,7 @@ pub(crate) fn internal_ranges(endpoint: &Endpoint, address: IpAddr) -> Vec<Cidr>
 ///
 /// # Errors
 /// Policies identify a sender by its assigned address, so packets from another address would evade an egress policy. An interface
-/// that such a policy selects therefore loses its extra addresses.
+/// that such a policy or an egress gateway selects therefore loses its extra addresses.
 pub(crate) fn extra_sources(world: &World, endpoint: &Endpoint) -> Result<Vec<Cidr>, Box<Condition>> {
     let ranges = endpoint.container.as_ref().map(|it| it.extra_addresses.as_slice()).unwrap_or_default();
     if ranges.is_empty() || !world.local.is_ready() {
@@ -100,7 +101,9 @@ pub(crate) fn extra_sources(world: &World, endpoint: &Endpoint) -> Result<Vec<Ci
     }
     let identities = world.policy.engine().identities_of(&EndpointId::pod(world.local.id(), &endpoint.key));
     let mut directions = Direction::ALL.into_iter().zip(identities);
-    match directions.any(|(direction, identity)| direction == Direction::Egress && identity.is_some()) {
+    let has_policy =
+        directions.any(|(direction, identity)| direction == Direction::Egress && identity.is_some());
+    match has_policy || world.gateways.of_interface(&endpoint.key).is_some() {
         true => Err(Box::new(Condition::ExtraAddressesBlocked { pod: endpoint.pod.clone() })),
         false => {
             let others = world.networks.iter().filter(|network| network.name != endpoint.network);

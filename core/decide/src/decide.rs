@@ -22,7 +22,7 @@ use crate::workloads::names::other_names;
 use crate::{
     Attached, Bridge, Choice, Condition, Decision, EndpointChoice, GATEWAY_IPV4, GATEWAY_IPV6, NetworkChoice,
     NodeChoice, PeerChoice, PeerRoutes, Phase, PodNetwork, Scope, World, addresses, bgp, containers, dns,
-    paths, segment, services,
+    gateways, paths, segment, services,
 };
 
 /// Returns the desired state of a scope. The decision for an unknown scope is empty.
@@ -36,6 +36,8 @@ pub fn decide(world: &World, scope: &Scope) -> Decision {
         }
         Scope::Services => services::choice::decide_shared(world),
         Scope::Service(name) => services::choice::decide_service(world, name),
+        Scope::Gateways => gateways::choice::decide_shared(world),
+        Scope::GatewayClients(node) => gateways::choice::decide_clients(world, node),
         Scope::Policy
         | Scope::HostEndpoint(_)
         | Scope::AddressSet(_)
@@ -116,6 +118,7 @@ fn decide_node(world: &World) -> Decision {
         name_servers,
         fallback_resolvers: dns::fallback_resolvers(world),
         services: world.services.table().cloned(),
+        has_gateways: world.gateways.is_active(),
         has_internal_pods: world.workloads.interfaces().any(Endpoint::is_internal),
     };
     // The node's previous entry names the addresses that it has borrowed. That entry stays until they are known again.
@@ -240,6 +243,7 @@ fn network_choice(world: &World, network: &Network, own: &Node) -> NetworkChoice
         bridge,
         loose_rp_filter: paths::allowed_paths(world, &network.paths).len() > 1
             && world.ipam.carries(network, Family::Ipv4),
+        has_gateways: world.gateways.is_active() && world.ipam.carries(network, Family::Ipv4),
         blackholed: paths::blackholed_ranges(world, network),
         has_loopback_ports: world.workloads.endpoints().any(|attached| {
             let endpoint = &attached.endpoint;
@@ -406,6 +410,7 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
     EndpointChoice {
         extra_sources: containers::extra_sources(world, &endpoint).unwrap_or_default(),
         service_routes: services::routes::routes_through(world, &endpoint),
+        gateway_destinations: world.gateways.destinations_of(&endpoint.key),
         is_receiver: table::evaluates_stray_frames(world, &endpoint),
         endpoint,
         mtu,

@@ -23,6 +23,7 @@ mod condition;
 mod containers;
 mod decide;
 mod dns;
+mod gateways;
 mod ipam;
 mod local;
 mod lookups;
@@ -50,6 +51,7 @@ pub use choice::{
 };
 pub use condition::Condition;
 pub use dns::AddressOwner;
+pub use gateways::{GatewayUpdate, Gateways};
 pub use ipam::blocks::{NoFreeBlock, PoolBlocks};
 pub use ipam::request::{AddressRequest, Reservation};
 pub use ipam::state::{AddressInBlock, Allocations, Loan};

@@ -56,7 +56,7 @@ pub fn lower(choice: &Choice, netns: Option<NetnsToken>) -> Vec<Row> {
             lower_guard(endpoint).into_iter().chain(policy_rows.iter().cloned().map(Row::Policy)).collect()
         }
         Choice::Policy(rows) => rows.iter().cloned().map(Row::Policy).collect(),
-        Choice::Services(rows) => rows.clone(),
+        Choice::Services(rows) | Choice::Gateways(rows) => rows.clone(),
     }
 }
 
@@ -139,11 +139,15 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
         no_routed_pods: !node.attachments.contains(&Attachment::Routed),
         bypasses_docker_user: out.bypasses_docker_user,
     });
+    let mut features: Vec<_> = node.services.iter().map(tartan_dataplane::services::table).collect();
+    if node.has_gateways {
+        features.push(tartan_dataplane::egress::table());
+    }
     let mut rows = vec![Row::Ruleset(Ruleset {
         intact: true,
         parts,
         refuses_plain: node.refuses_plain,
-        features: node.services.iter().map(tartan_dataplane::services::table).collect(),
+        features,
         known_attachments: if parts.is_none() { node.attachments.clone() } else { BTreeSet::new() },
     })];
     if let Some(out) = egress {
@@ -177,7 +181,7 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
     let mut rows: Vec<Row> = Vec::new();
     for device in devices {
         // In a segment the device is a bridge port, so reverse path filtering does not apply to it.
-        if network.loose_rp_filter && network.segment.is_none() {
+        if (network.loose_rp_filter || network.has_gateways) && network.segment.is_none() {
             rows.extend(accept_any_source(&device.name));
         }
         rows.extend(forwarding_link(device, &families));
@@ -223,6 +227,12 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
         // The row is also written when the value is 0, because the setting would otherwise outlive the last such pod.
         let localnet = SysctlKey::RouteLocalnet(bridge.name.clone());
         rows.push(Row::Sysctl(Sysctl { key: localnet, value: network.has_loopback_ports.into() }));
+        if network.has_gateways && network.segment.is_some() {
+            rows.push(Row::Sysctl(Sysctl {
+                key: SysctlKey::LinkRpFilter(bridge.name.clone()),
+                value: RP_FILTER_LOOSE,
+            }));
+        }
         match &network.segment {
             Some(segment) => rows.extend(lower_segment(network, segment, &bridge.name)),
             None => rows.extend(ordinary().flat_map(|block| onto_bridge(&bridge.name, block))),

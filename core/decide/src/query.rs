@@ -9,6 +9,7 @@ pub(crate) mod fast_path;
 pub(crate) mod flows;
 pub(crate) mod forecast;
 mod forwarding;
+mod gateways;
 pub(crate) mod outages;
 pub(crate) mod policies;
 mod pool_paths;
@@ -18,6 +19,7 @@ pub(crate) mod resolve;
 pub(crate) mod services;
 pub(crate) mod survey;
 pub(crate) mod topology;
+mod translations;
 
 pub use crate::addresses::{is_node_address, node_at};
 pub use crate::bgp::carried::uncarried_services;
@@ -67,6 +69,11 @@ pub use forecast::{
     unmatched_selectors,
 };
 pub use forwarding::direct_uplink;
+pub use gateways::{
+    GatewayElection, GatewayFitness, gateway_addresses, gateway_conflict, gateway_election,
+    gateways_with_service_addresses, needs_bgp_for_gateways, report_gateways, source_changes,
+    vacant_gateways,
+};
 pub use proxy::{answer_proxy, has_request_rules, pods_needing_proxy, proxied_pods};
 pub use report::{
     add_result, desired_state, has_object, is_abandoned, least_preferred, pods_without_interface,
@@ -76,3 +83,4 @@ pub use report::{
 pub use resolve::stranded_pods;
 pub use services::{complete_services, health_checks, report_services, service_addresses, waiting_services};
 pub use survey::{has_staged_policies, with_staged};
+pub use translations::{Translation, TranslationCheck, local_translations};

@@ -34,6 +34,10 @@ pub enum Scope {
     /// The addresses and routes that all Services share.
     Services,
     Service(ObjectName),
+    /// The ways of this node's pods to their egress gateways, and this node's egress addresses.
+    Gateways,
+    /// Another node's addresses, and its pods for which this node may be the egress gateway.
+    GatewayClients(NodeId),
 }
 
 impl fmt::Display for Scope {
@@ -52,6 +56,8 @@ impl fmt::Display for Scope {
             Scope::RemotePod(address) => write!(f, "pod elsewhere {address}"),
             Scope::Services => write!(f, "services"),
             Scope::Service(name) => write!(f, "service {name}"),
+            Scope::Gateways => write!(f, "egress gateways"),
+            Scope::GatewayClients(id) => write!(f, "egress clients on {id}"),
         }
     }
 }

@@ -20,7 +20,9 @@ use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 use tartan_paths::PathState;
 
-use crate::{AddressInBlock, AddressRequest, Loan, PeerEncryption, Reservation, Scope, ServiceUpdate};
+use crate::{
+    AddressInBlock, AddressRequest, GatewayUpdate, Loan, PeerEncryption, Reservation, Scope, ServiceUpdate,
+};
 
 /// A change to the cluster, to this node or to its pods. Updates never describe the kernel objects that the agent
 /// manages.
@@ -69,6 +71,7 @@ pub enum Update {
     /// such a range, this node gets that range and no other block from the pool.
     PodCidrs(Vec<Cidr>),
     Services(ServiceUpdate),
+    Gateways(GatewayUpdate),
 
     // Other nodes, networks, and the objects that configure them.
     Node(NodeId, Option<Node>),

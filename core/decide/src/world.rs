@@ -9,8 +9,8 @@ use crate::ipam::{borrowing, older_agents};
 use crate::policy::inputs::PolicyInputs;
 use crate::update::dirty;
 use crate::{
-    AddressInBlock, Allocations, Decision, Effects, LocalNode, Lookups, Networks, Objects, Peers,
-    PolicyState, Refused, Reservation, Scope, Services, Update, Workloads, apply, decide, services,
+    AddressInBlock, Allocations, Decision, Effects, Gateways, LocalNode, Lookups, Networks, Objects, Peers,
+    PolicyState, Refused, Reservation, Scope, Services, Update, Workloads, apply, decide, gateways, services,
 };
 
 /// The agent's knowledge, divided into parts with private fields.
@@ -28,6 +28,7 @@ pub struct World {
     pub workloads: Workloads,
     pub policy: PolicyState,
     pub services: Services,
+    pub gateways: Gateways,
     pub lookups: Lookups,
 }
 
@@ -48,6 +49,7 @@ impl World {
             workloads: Workloads::new(id),
             policy: PolicyState::new(id),
             services: Services::default(),
+            gateways: Gateways::default(),
             lookups: Lookups::default(),
         }
     }
@@ -58,16 +60,25 @@ impl World {
     /// Only [`Update::Attach`] and [`Update::HostPorts`] can be refused. The World is unchanged in that case.
     pub fn apply(&mut self, update: Update) -> Result<Effects, Refused> {
         self.services.note_update(&update);
-        apply::dispatch(self, update).map(|effects| self.services.note_effects(effects))
+        self.gateways.note_update(&update, !self.workloads.reports_own_pods());
+        let effects = apply::dispatch(self, update)?;
+        self.gateways.note_effects(&effects);
+        Ok(self.services.note_effects(effects))
     }
 
     /// Ends a batch of updates: settles address loans, recompiles policies, and begins a new epoch if a verdict may have changed.
     pub fn finish_batch(&mut self) -> Effects {
         let loans = dirty(borrowing::settle(self));
         let policy = self.update_policy(PolicyState::finish_batch);
+        self.gateways.note_effects(&loans);
         let loans = self.services.note_effects(loans);
         let services = dirty(services::finish_batch(self));
-        loans.and(policy).and(services).and(dirty(older_agents::update_warnings(self).then_some(Scope::Node)))
+        let gateways = dirty(gateways::finish_batch(self));
+        loans
+            .and(policy)
+            .and(services)
+            .and(gateways)
+            .and(dirty(older_agents::update_warnings(self).then_some(Scope::Node)))
     }
 
     /// Sets an address aside for a container that Docker is about to add. Other pods do not get it until
@@ -102,6 +113,7 @@ impl World {
         let mut scopes = self.policy.scopes();
         scopes.insert(Scope::Node);
         scopes.extend(self.services.scopes());
+        scopes.extend(self.gateways.scopes());
         let with_blocks = self.ipam.owned_by(&local).iter().map(|(network, _)| network);
         scopes.extend(self.networks.names().chain(with_blocks).cloned().map(Scope::Network));
         scopes.extend(self.peers.iter().map(|node| Scope::Peer(node.id)));

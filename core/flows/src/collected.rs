@@ -163,6 +163,7 @@ fn party(end: &EndRow) -> Party {
         aliases: end.aliases.clone(),
         other_names: end.other_names.clone(),
         is_lookup_expired: end.is_lookup_expired,
+        egress_address: end.egress_address,
     }
 }
 

@@ -86,6 +86,9 @@ pub struct EndRow {
     /// True if all those lookups had expired when the connection began, so that no rule by name would allow it.
     #[serde(default, rename = "lookup_expired", skip_serializing_if = "std::ops::Not::not")]
     pub is_lookup_expired: bool,
+    /// The source address that this server sees, if an egress gateway translates the client's connections.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress_address: Option<IpAddr>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,6 +152,7 @@ impl FlowRow {
             aliases: party.aliases.clone(),
             other_names: party.other_names.clone(),
             is_lookup_expired: party.is_lookup_expired,
+            egress_address: party.egress_address,
         };
         let service = (flow.target != flow.destination.address).then(|| service_name(flow.target));
         FlowRow {

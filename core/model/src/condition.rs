@@ -70,7 +70,7 @@ codes! {
     Degraded {
         BgpSessionDown, BgpSessionNotConfigured, ConntrackTableFull, LearnedRouteNotInstalled, MorePeers,
         OtherRouteWins, PathFallback, PeerAgentDown, PeerLosesPackets, PeerNotAnswering, PeerNotEncrypted,
-        PeerUnhealthy,
+        PeerUnhealthy, EgressGatewayUnavailable,
         // Reasons why a path to a peer cannot be used.
         BehindNat, NoCommonAddressFamily, NoIpsec, NoKeys, NoNextHop, NoRelay, NoSleeve, NoWireGuard,
         PathLosesLargePackets, PathLosesPackets, PathNotAnswering, PathNotEncrypted, PeerAddressInPool,
@@ -93,7 +93,7 @@ codes! {
         KubeProxyRulesLeft, KubeProxyRunning, LoadBalancerAnsweredTwice, LoadBalancerAtRisk, LoadBalancerNotAnswered,
         NodesLackServices, ServiceHostSetupFailed, ServiceNotServed,
         RangeFull, RecountWaits, RunsCalico, RunsFlannel, SleevePortShut, TierMissing, UnderlayNeedsChecksum,
-        UnusedObjectNotUnderstood,
+        UnusedObjectNotUnderstood, EgressGatewayProblem, EgressPortsExhausted,
         HostRuleBypassed, HostRuleOnlyForDocker, PolicyBypassed, SavedRulesetHasTartan,
         NodesLackNodeKeys, PasswordUnused, StoreWithoutTls, WireGuardUnavailable,
     }

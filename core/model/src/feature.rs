@@ -3,7 +3,7 @@
 use crate::Node;
 
 /// The generation (version number) of the object kinds and features that this release supports. Each node publishes it.
-pub const KNOWN_KINDS: u32 = 13;
+pub const KNOWN_KINDS: u32 = 14;
 
 /// A capability that agents of some releases lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,6 +54,8 @@ pub enum Feature {
     FixedAddresses,
     /// `spec.ignorePodCIDRs`.
     IgnorePodCidrs,
+    /// The kind EgressGateway.
+    EgressGateways,
 }
 
 impl Feature {
@@ -80,6 +82,7 @@ impl Feature {
             Feature::ExtendedLoadBalancers => 11,
             Feature::DockerUserRules | Feature::ExtendedServiceLabels | Feature::FixedAddresses => 12,
             Feature::IgnorePodCidrs => 13,
+            Feature::EgressGateways => 14,
         }
     }
 

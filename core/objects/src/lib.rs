@@ -9,6 +9,7 @@ pub mod calico;
 pub mod change;
 pub mod cluster_policy;
 pub mod core_v1;
+pub mod egress;
 pub mod endpoint;
 mod erased;
 pub mod flannel;

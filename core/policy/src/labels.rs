@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use tartan_model::Name;
+use tartan_model::{Name, PodName};
 use tartan_objects::label::{self, POD_NAME_LABEL};
 
 use crate::{Labels, Selector};
@@ -41,6 +41,47 @@ pub(crate) const OWN_LABEL_PREFIX: char = '=';
 const NAME: &str = "kubernetes.io/metadata.name";
 /// Label with the object's name, which Calico adds to every namespace and service account.
 const CALICO_NAME: &str = "projectcalico.org/name";
+
+/// A pod's labels, for selectors outside policies. They see the same labels as a policy's selectors, except those of the
+/// service account's object.
+#[derive(Debug, Clone, Copy)]
+pub struct PodLabels<'a> {
+    pub pod: &'a PodName,
+    pub own: &'a label::Labels,
+    pub of_namespace: &'a BTreeMap<String, String>,
+    pub account: Option<&'a Name>,
+}
+
+impl PodLabels<'_> {
+    pub fn matches(&self, selector: &Selector) -> bool {
+        selector.matches(&EndpointLabels {
+            own: self.own,
+            namespace: Some(&self.pod.namespace),
+            of_namespace: Some(self.of_namespace),
+            account: self.account.map(Name::as_str),
+            of_account: None,
+            is_pod: true,
+            pod: Some(self.pod.name.as_str()),
+            backends: None,
+        })
+    }
+
+    pub fn namespace_matches(&self, selector: &Selector) -> bool {
+        selector.matches(&NamespaceLabels { name: &self.pod.namespace, own: self.of_namespace })
+    }
+}
+
+/// A namespace's own labels, and those that hold its name.
+struct NamespaceLabels<'a> {
+    name: &'a Name,
+    own: &'a LabelMap,
+}
+
+impl Labels for NamespaceLabels<'_> {
+    fn label(&self, name: &str) -> Option<&str> {
+        if [NAME, CALICO_NAME].contains(&name) { Some(self.name.as_str()) } else { self.own.label(name) }
+    }
+}
 
 /// A combined view of the labels of an endpoint, its namespace and its service account. An endpoint cannot spoof
 /// namespace or service account labels by giving its own labels reserved names.

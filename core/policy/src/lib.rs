@@ -79,6 +79,7 @@ mod waypoint;
 pub use engine::{
     Changes, DEFAULT_ALLOW, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId, PortClass,
 };
+pub use labels::PodLabels;
 pub use peer_set::{PeerLookup, PeerSetView, PeerTier, RangeVerdict};
 pub use rulebook::{
     AddressSignature, CacheInvalidation, EndpointSignature, MatchCriteria, PolicyWarning, Rulebook,

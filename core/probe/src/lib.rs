@@ -21,7 +21,7 @@ use tartan_model::{Family, IfName, Mac, Mtu, NetworkName, NodeId, Path, Vni};
 
 pub use check::{CheckResult, ConnectivityCheck};
 pub use engine::{Change, Counters, Engine};
-pub use packet::{Echo, EchoKind, decode, echo_in_packet, encode};
+pub use packet::{Echo, EchoKind, decode, echo_in_packet, echo_payload, echo_request, encode};
 pub use paths::{PathChange, PathSet};
 pub use target::{Health, TargetReport};
 pub use traffic::Sent;

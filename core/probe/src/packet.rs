@@ -102,6 +102,19 @@ pub fn echo_in_packet(packet: &[u8]) -> Option<Echo> {
     decode(family, packet.get(ip_header(family)..)?)
 }
 
+/// Encodes an echo request that carries another protocol's payload.
+pub fn echo_request(family: Family, id: u16, payload: &[u8]) -> Vec<u8> {
+    let header = |sum: u16| [[types(family).0, 0], sum.to_be_bytes(), id.to_be_bytes(), [0, 0]].concat();
+    let sum = if family == Family::Ipv4 { checksum(&[&header(0), payload].concat()) } else { 0 };
+    [&header(sum), payload].concat()
+}
+
+/// Returns the payload of an echo request or reply, if the message has this identifier.
+pub fn echo_payload(message: &[u8], id: u16) -> Option<&[u8]> {
+    let ([_, _, _, _, high, low, _, _], payload) = message.split_first_chunk()?;
+    if u16::from_be_bytes([*high, *low]) == id { Some(payload) } else { None }
+}
+
 /// Computes the Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
     let mut sum = 0u32;

@@ -12,6 +12,7 @@ mod claim;
 mod contest;
 mod hosts;
 mod rate;
+mod routed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,6 +28,7 @@ use contest::{Contest, Context, SUCCESSORS, Urgency};
 pub use contest::{Holder, Outcome};
 use hosts::Hosts;
 pub use rate::RateLimit;
+pub use routed::{RoutedElection, Seat, Seats};
 
 /// The interval at which [`Election::poll`] must be called.
 pub const TICK: Duration = Duration::from_millis(50);

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use tartan_model::{Mac, NodeId};
+use tartan_model::{Cidr, Mac, NodeId};
 use tartan_probe::{EchoKind, echo_in_packet};
 
 use crate::coalescing::{Device, Incoming, Joiner};
@@ -67,6 +67,8 @@ pub struct Engine {
     /// Peer indexes by node number and SPI (key ID), to find the sender of an encrypted frame.
     by_session: Index<(u32, u32)>,
     routes: Routes,
+    /// Peer indexes by source address, for packets that match no route.
+    sources: Routes,
     /// Peer indexes by destination MAC address.
     macs: Index<Mac>,
     /// Indexes of the peers that receive broadcast, multicast and unknown unicast Ethernet frames.
@@ -93,6 +95,7 @@ impl Engine {
             by_address: Index::default(),
             by_session: Index::default(),
             routes: Routes::default(),
+            sources: Routes::default(),
             macs: Index::default(),
             flooded: Vec::new(),
             timers: Timers::default(),
@@ -113,6 +116,7 @@ impl Engine {
         self.by_address = Index::default();
         self.by_session = Index::default();
         self.routes = Routes::default();
+        self.sources = Routes::default();
         self.macs = Index::default();
         self.flooded.clear();
         self.timers = Timers::default();
@@ -131,6 +135,7 @@ impl Engine {
             self.by_address.add(peer.location.handshake_address(), at);
             peer.sessions().for_each(|session| self.by_session.add(session, at));
             config.routes.iter().for_each(|range| self.routes.add(*range, at));
+            config.sources.iter().for_each(|source| self.sources.add(Cidr::host(*source), at));
             // Skip peers without an `unreachable` list: they run an older release, which would drop Ethernet frames.
             if config.unreachable.is_some() {
                 config.macs.iter().for_each(|mac| self.macs.add(*mac, at));
@@ -229,7 +234,11 @@ impl Engine {
     fn try_send(&mut self, packet: &[u8], now: Moment, wire: &mut Wire<'_>) -> Result<(), DropReason> {
         let packet = Outgoing::read(packet).ok_or(DropReason::Malformed)?;
         let destination = packet.destination().ok_or(DropReason::Malformed)?;
-        let at = self.routes.find(destination).ok_or(DropReason::Unrouted)?;
+        let at = self
+            .routes
+            .find(destination)
+            .or_else(|| self.sources.find(packet.source()?))
+            .ok_or(DropReason::Unrouted)?;
         self.send_to(at, &packet, now, wire)
     }
 

@@ -30,6 +30,7 @@ pub(crate) enum Transport {
 /// The fields parsed from a packet's IP headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Headers {
+    pub(crate) source: IpAddr,
     pub(crate) destination: IpAddr,
     /// The length of the whole packet.
     pub(crate) length: usize,
@@ -111,6 +112,7 @@ fn ipv4(header: &[u8; 20]) -> Headers {
     // A fragment has a nonzero offset or the More Fragments flag.
     let is_fragment = u16::from_be_bytes([header[6], header[7]]) & 0x3fff != 0;
     Headers {
+        source: [header[12], header[13], header[14], header[15]].into(),
         destination: [header[16], header[17], header[18], header[19]].into(),
         length: u16::from_be_bytes([header[2], header[3]]).into(),
         start: usize::from(header[0] & 0xf).max(5) * 4,
@@ -131,6 +133,7 @@ fn ipv6(packet: &[u8]) -> Option<Headers> {
         start += (usize::from(length) + 1) * 8;
     }
     Some(Headers {
+        source: (*header.get(8..)?.first_chunk::<16>()?).into(),
         destination: (*header.last_chunk::<16>()?).into(),
         length: 40 + usize::from(u16::from_be_bytes([header[4], header[5]])),
         start,

@@ -37,7 +37,7 @@ mod timers;
 mod window;
 
 use std::collections::BTreeMap;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use tartan_handshake::PeerKeys;
@@ -81,6 +81,8 @@ pub struct TunnelPeer {
     pub needs_keepalive: bool,
     /// The address ranges that are routed to the peer.
     pub routes: Vec<Cidr>,
+    /// The source addresses whose packets go to the peer if no route matches their destination.
+    pub sources: Vec<IpAddr>,
     /// The MAC addresses whose Ethernet frames are sent to the peer.
     pub macs: Vec<Mac>,
     /// True if the peer gets a copy of each broadcast, multicast and unknown unicast Ethernet frame.
@@ -112,6 +114,7 @@ impl TunnelPeer {
             is_hidden: false,
             needs_keepalive: false,
             routes: Vec::new(),
+            sources: Vec::new(),
             macs: Vec::new(),
             gets_floods: false,
             is_fallback: false,

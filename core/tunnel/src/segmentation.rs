@@ -85,6 +85,10 @@ impl<'a> Outgoing<'a> {
         self.headers.map(|headers| headers.destination)
     }
 
+    pub(crate) fn source(&self) -> Option<IpAddr> {
+        self.headers.map(|headers| headers.source)
+    }
+
     /// If the packet is one of the agents' health probes, returns whether it is a request or a reply.
     pub(crate) fn echo(&self) -> Option<EchoKind> {
         Some(echo_in_packet(self.packet.get(self.link..)?)?.kind)

@@ -5,6 +5,7 @@
 mod events;
 mod sweep;
 mod table;
+mod translations;
 mod windows;
 
 use std::net::{IpAddr, SocketAddr};
@@ -23,6 +24,7 @@ use tartan_dataplane::reserved::mark;
 pub use events::{ConnectionEvents, FlowLogError};
 pub use sweep::{Cutoff, Sweep};
 pub use table::ConnectionTable;
+pub use translations::{Translated, forget_translations};
 pub(crate) use windows::Outdated;
 
 use crate::buffers;

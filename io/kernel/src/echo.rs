@@ -24,7 +24,9 @@ const REPLY_BUFFER_SIZE: usize = 1 << 20;
 /// Receive buffer size for incoming echo requests. It is small because further requests add no information.
 const REQUEST_BUFFER_SIZE: usize = 128 << 10;
 /// Number of bytes read from each message: enough for the headers and the payload of Tartan's probes.
-const MAX_READ_LEN: usize = 128;
+const PROBE_READ_LEN: usize = 128;
+/// Number of bytes read from each message by [`EchoSockets::reading_whole_messages`].
+const MAX_READ_LEN: usize = 1500;
 /// Maximum number of messages read from a socket in one call.
 const MAX_MESSAGES_PER_DRAIN: usize = 512;
 
@@ -106,6 +108,8 @@ struct FamilySockets {
 #[derive(Debug)]
 pub struct EchoSockets {
     families: Vec<FamilySockets>,
+    /// Number of bytes read from each message.
+    read_len: usize,
 }
 
 impl EchoSockets {
@@ -124,7 +128,13 @@ impl EchoSockets {
                 Err(error) => return Err(KernelError::Socket(error)),
             }
         }
-        Ok(EchoSockets { families })
+        Ok(EchoSockets { families, read_len: PROBE_READ_LEN })
+    }
+
+    /// Makes the sockets return messages of up to 1,500 bytes without truncating them.
+    #[must_use]
+    pub fn reading_whole_messages(self) -> EchoSockets {
+        EchoSockets { read_len: MAX_READ_LEN, ..self }
     }
 
     /// Opens the sockets in another network namespace. Any thread may use the result.
@@ -167,13 +177,19 @@ impl EchoSockets {
 
     /// Returns the echo replies received since the last call.
     pub fn replies(&self) -> Vec<(Family, IcmpMessage)> {
-        self.families.iter().flat_map(|sockets| drain(sockets.family, &sockets.replies)).collect()
+        self.families
+            .iter()
+            .flat_map(|sockets| drain(sockets.family, &sockets.replies, self.read_len))
+            .collect()
     }
 
     /// Returns the echo requests received since the last call. [`EchoSockets::fds`] omits their sockets, so that other
     /// hosts cannot wake the agent by pinging it.
     pub fn requests(&self) -> Vec<(Family, IcmpMessage)> {
-        self.families.iter().flat_map(|sockets| drain(sockets.family, &sockets.requests)).collect()
+        self.families
+            .iter()
+            .flat_map(|sockets| drain(sockets.family, &sockets.requests, self.read_len))
+            .collect()
     }
 }
 
@@ -272,10 +288,10 @@ fn icmp_filter(family: Family, kind: u32, id: Option<u16>) -> Vec<libc::sock_fil
     program
 }
 
-fn drain(family: Family, socket: &OwnedFd) -> Vec<(Family, IcmpMessage)> {
+fn drain(family: Family, socket: &OwnedFd, read_len: usize) -> Vec<(Family, IcmpMessage)> {
     let mut messages = Vec::new();
     for _ in 0..MAX_MESSAGES_PER_DRAIN {
-        match receive(family, socket) {
+        match receive(family, socket, read_len) {
             Ok(Some(message)) => messages.push((family, message)),
             Ok(None) | Err(Errno::EINTR) => {}
             // The queue is empty. Other socket errors are reported only once, so reading continues after them.
@@ -287,9 +303,9 @@ fn drain(family: Family, socket: &OwnedFd) -> Vec<(Family, IcmpMessage)> {
 }
 
 /// Receives one message. Returns `None` if it is too short or has no source address.
-fn receive(family: Family, socket: &OwnedFd) -> nix::Result<Option<IcmpMessage>> {
+fn receive(family: Family, socket: &OwnedFd, read_len: usize) -> nix::Result<Option<IcmpMessage>> {
     let mut buffer = [0; MAX_READ_LEN];
-    let mut parts = [IoSliceMut::new(&mut buffer)];
+    let mut parts = [IoSliceMut::new(buffer.get_mut(..read_len).unwrap_or_default())];
     let mut control = nix::cmsg_space!(TimeSpec);
     let received = recvmsg::<SockaddrStorage>(
         socket.as_raw_fd(),
@@ -308,7 +324,7 @@ fn receive(family: Family, socket: &OwnedFd) -> nix::Result<Option<IcmpMessage>>
     let read_at = Instant::now();
     let arrival = read_at.checked_sub(age).unwrap_or(read_at);
     let (length, address) = (received.bytes, received.address);
-    let read = buffer.get(..length.min(MAX_READ_LEN)).unwrap_or_default();
+    let read = buffer.get(..length.min(read_len)).unwrap_or_default();
     let message = match family {
         Family::Ipv4 => read.get(usize::from(read.first().copied().unwrap_or(0) & 0xf) * 4..),
         Family::Ipv6 => Some(read),

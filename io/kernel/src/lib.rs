@@ -14,6 +14,7 @@ pub mod buffers;
 mod conntrack;
 mod denials;
 mod echo;
+mod egress;
 mod events;
 mod fast_path;
 pub mod features;
@@ -58,8 +59,8 @@ use thiserror::Error;
 
 pub use address_proxy::AddressProxy;
 pub use conntrack::{
-    ClientLookup, ConnectionEvents, ConnectionTable, Cutoff, Flow, FlowLogError, Sweep, connected_pairs,
-    forget_flows, forget_redirected,
+    ClientLookup, ConnectionEvents, ConnectionTable, Cutoff, Flow, FlowLogError, Sweep, Translated,
+    connected_pairs, forget_flows, forget_redirected, forget_translations,
 };
 pub use denials::DenialLog;
 pub use echo::{EchoSockets, IcmpMessage, VxlanEcho};

@@ -210,6 +210,7 @@ mod tests {
             "deleted/globalnetworkpolicy/default.all",
             "networkset/shop/partners",
             "service/shop/web",
+            "egressgateway/bank",
             "authorizationpolicy/shop/web",
             "egress-to-node/default",
             "transport/default",

@@ -23,6 +23,7 @@ pub mod fill;
 pub mod first_packet;
 mod flood;
 mod fresh_host;
+pub mod gateways;
 pub mod installed_hosts;
 mod interrupt;
 mod kernel_observer;

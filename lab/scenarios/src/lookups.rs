@@ -137,7 +137,7 @@ pub fn serve_echo(netns: &Path, port: u16) {
     });
 }
 
-fn serve_streams(netns: &Path, address: SocketAddr, serve: fn(TcpStream) -> io::Result<()>) {
+pub(crate) fn serve_streams(netns: &Path, address: SocketAddr, serve: fn(TcpStream) -> io::Result<()>) {
     let listener = inside(netns, || TcpListener::bind(address)).expect("a free port");
     nix::sys::socket::listen(&listener, nix::sys::socket::Backlog::MAXCONN).expect("a longer backlog");
     thread::spawn(move || {

@@ -209,6 +209,19 @@ const ROWS: &[Row] = &[
         .of("services", "announcing::")
         .with("TARTAN_CUT_SEEDS", "20")
         .timed(),
+    row("gateway-faults", "no packet of a selected pod has another source in 50 sequences of faults, and traffic returns in 20 s")
+        .of("egress", "gateway::faults::")
+        .with("TARTAN_GATEWAY_SEEDS", "50")
+        .timed(),
+    row("gateway-failover", "new connections work 3 s after an egress gateway's cable is pulled, with ARP, NDP and BGP")
+        .of("egress", "gateway::failover::")
+        .timed(),
+    row("gateway-debian", "the way to an egress gateway is encrypted by IPsec and by WireGuard, on Debian's kernels")
+        .of("egress", "gateway::debian::the_kernel_")
+        .needs(kernels::run),
+    row("gateway-docker", "containers on three Docker hosts keep their egress address when the gateway loses power")
+        .of("runtimes", "gateway::")
+        .needs(kernels::run),
     row("election", "10,000 seeded sequences of faults on a simulated link: clients reach a working node again")
         .of("election", "")
         .with("TARTAN_ELECTION_SEEDS", "10000"),

@@ -3,6 +3,7 @@
 
 use serde_json::{Value, json};
 use tartan_api::rpc::{Failure, Request};
+use tartan_objects::object::ObjectKind;
 
 /// Fills in the fields that an older agent's answer lacks, deriving them from the older fields.
 pub(crate) fn completed(request: &Request, mut answer: Value) -> Value {
@@ -45,6 +46,11 @@ pub(crate) fn is_unknown_request(error: &anyhow::Error) -> bool {
 /// Returns true if an agent has refused a request because one of its objects has an unknown kind.
 pub(crate) fn has_unknown_object(error: &anyhow::Error) -> bool {
     message_contains(error, "untagged enum Object")
+}
+
+/// Returns true if an agent has refused to list a kind that was added after its release.
+pub(crate) fn is_unknown_kind(error: &anyhow::Error, kind: ObjectKind) -> bool {
+    message_contains(error, "is not an object kind") && message_contains(error, kind.name())
 }
 
 /// Returns true if an agent has refused a request because it does not support Services.

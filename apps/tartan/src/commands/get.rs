@@ -1,6 +1,7 @@
 //! `tartan get`: lists objects of the store.
 
 use anyhow::Result;
+use tartan_api::gateways::GatewayRow;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::NodeRow;
 use tartan_model::{Name, NameError, NetworkName};
@@ -8,6 +9,7 @@ use tartan_objects::object::{Object, ObjectKind};
 
 use crate::client::agent::{Agent, is_not_found};
 use crate::client::fleet::agent;
+use crate::client::older_agent::is_unknown_kind;
 use crate::client::target::Shared;
 use crate::input::suggest::{did_you_mean, with_suggestion};
 use crate::input::usage::Usage;
@@ -65,6 +67,10 @@ pub(crate) fn run(
             nodes.retain(|row| is_wanted(row.name.as_str()));
             (!nodes.is_empty()).then(|| (table::nodes_with_objects(stored, &nodes), "nodes"))
         }
+        ObjectKind::EgressGateway if !stored.is_empty() => {
+            let states: Vec<GatewayRow> = agent.ask(&Request::EgressGateways)?;
+            Some((table::gateways_with_state(stored, &states), "gateways"))
+        }
         _ => None,
     };
     match (running, shared.output) {
@@ -101,7 +107,11 @@ fn of_kinds(
     let agent = agent(shared)?;
     let (mut all, mut tables) = (Vec::new(), Vec::new());
     for kind in ObjectKind::ALL.into_iter().filter(is_wanted) {
-        let found = objects(&agent, kind, None, namespace)?;
+        let found = match objects(&agent, kind, None, namespace) {
+            // An older agent has no objects of a kind that it does not know.
+            Err(error) if is_unknown_kind(&error, kind) => continue,
+            found => found?,
+        };
         tables.extend((!found.is_empty()).then(|| format!("{kind}:\n{}", table::objects(kind, &found))));
         all.extend(found);
     }

@@ -103,6 +103,7 @@ impl SocketApi {
         match &request {
             Request::Plan { objects } if objects.is_empty() => {}
             Request::AllEndpoints
+            | Request::EgressGateways
             | Request::Evaluate { .. }
             | Request::EvaluateObserved(_)
             | Request::Plan { .. }
@@ -141,6 +142,9 @@ impl SocketApi {
             Request::ExplainWithProbe(asked) => Ok(ok(&self.explain_with_probe(&asked)?)),
             Request::Ipam => self.ask(Needs::NOTHING, |view| Ok(view.ipam())),
             Request::Routes => self.ask(Needs::NOTHING, |view| Ok(view.routes())),
+            Request::EgressGateways => {
+                self.ask(Needs::NOTHING, |view| Ok(query::report_gateways(view.state.world())))
+            }
             Request::Services => self.ask(Needs::NOTHING, |view| view.services()),
             Request::RemoveKubeProxyRules => {
                 self.answer(Needs::STATUS, |view| {

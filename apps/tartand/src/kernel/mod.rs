@@ -16,6 +16,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use tartan_api::verb::{FastPathStatus, Guards};
+use tartan_dataplane::nftables::TableId;
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{Connection, KernelState, Key, LinkKind, Neighbor, NetnsRole, Row, Rows, Step};
 use tartan_decide::{Choice, Decision, PeerChoice, Scope, World, lower, query};
@@ -459,9 +460,10 @@ impl KernelView {
         matches!(self.observed().rows.get(&Key::Ruleset), Some(Row::Ruleset(rules)) if rules.refuses_plain)
     }
 
-    pub(crate) fn has_services_table(&self) -> bool {
+    /// Returns true if the kernel has a feature's table as this agent wrote it.
+    pub(crate) fn has_table(&self, id: TableId) -> bool {
         let ruleset = self.observed().rows.get(&Key::Ruleset);
-        matches!(ruleset, Some(Row::Ruleset(it)) if it.intact && it.features.iter().any(|table| table.id == tartan_dataplane::services::TABLE))
+        matches!(ruleset, Some(Row::Ruleset(it)) if it.intact && it.features.iter().any(|table| table.id == id))
     }
 
     pub(crate) fn guards(&self) -> Guards {

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use tartan_api::cni::Add;
 use tartan_api::rpc::FailureCode;
 use tartan_dataplane::Row;
-use tartan_decide::{Choice, Decision, Scope, Update, query};
+use tartan_decide::{Choice, Decision, Description, Scope, Update, query};
 use tartan_fault::{Point, reach};
 use tartan_kernel::netns::NetnsId;
 use tartan_model::{AttachmentKey, IfName, PodName};
@@ -70,6 +70,8 @@ pub struct Pods {
     has_confirmed_restored: bool,
     /// The pods that this or a previous agent has disconnected, because their records were lost.
     lost: BTreeSet<PodName>,
+    /// Descriptions that wait for the initial sync. Before it, they would unblock a container whose rules are unknown.
+    early_descriptions: BTreeMap<AttachmentKey, Description>,
     retry_at: Option<Instant>,
     runtimes: Runtimes,
     service_routes: ServiceRoutes,
@@ -96,6 +98,7 @@ impl Pods {
             has_checked_lost_pods: false,
             has_confirmed_restored: false,
             lost: state.journal().lost_pods()?,
+            early_descriptions: BTreeMap::new(),
             retry_at: None,
             runtimes: Runtimes::default(),
             service_routes: ServiceRoutes::default(),
@@ -125,7 +128,11 @@ impl Pods {
             }
             PodRequest::Reserve { wanted, reply } => self.runtimes.reserve(wanted, reply, now),
             PodRequest::Publish { key, ports, reply } => self.runtimes.publish(key, ports, reply, state),
+            PodRequest::Describe { key, about } if !state.world().local.in_sync() => {
+                self.early_descriptions.insert(key, about);
+            }
             PodRequest::Describe { key, about } => {
+                self.early_descriptions.remove(&key);
                 state.apply(Update::Described(key.clone(), about));
                 self.runtimes.note_moved(key);
             }
@@ -162,6 +169,12 @@ impl Pods {
         now: Instant,
     ) -> bool {
         self.confirm_restored(state, kernel);
+        if state.world().local.in_sync() && !self.early_descriptions.is_empty() {
+            for (key, about) in std::mem::take(&mut self.early_descriptions) {
+                self.submit(PodRequest::Describe { key, about }, state, kernel, now);
+            }
+            return true;
+        }
         if kernel.take_swept() {
             self.recently_detached_netns.clear();
             self.leftovers_swept |= state.world().local.in_sync();

@@ -38,8 +38,8 @@ impl Monitored for Pods {
         }
         let bypassing = query::bypassing_containers(cx.world);
         let message = format!(
-            "policies do not apply to the traffic of {} in networks that are not Tartan's, which may have the default route; \
-             replace those networks: tartan network create NAME",
+            "egress gateways and policies do not apply to the traffic of {} in networks that are not Tartan's, which may have \
+             the default route; replace those networks: tartan network create NAME",
             pod_names(bypassing.iter().copied())
         );
         out.push(Report::new(Code::PolicyBypassed, message).counting(bypassing.len()));

@@ -11,13 +11,14 @@ use crate::query::peers::Peers;
 
 impl View<'_> {
     /// Returns the components, in the order in which their conditions are shown: causes before their effects.
-    fn components(&self) -> [&dyn Monitored; 16] {
+    fn components(&self) -> [&dyn Monitored; 17] {
         let View {
             cluster,
             state,
             kernel,
             routing,
             services,
+            gateways,
             tunnel,
             wireguard,
             installation,
@@ -37,6 +38,7 @@ impl View<'_> {
             kernel,
             routing,
             services,
+            gateways,
             tunnel,
             wireguard,
             installation,

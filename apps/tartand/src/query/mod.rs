@@ -51,6 +51,7 @@ pub struct View<'a> {
     pub(crate) conntrack: &'a Conntrack,
     pub(crate) routing: &'a Routing,
     pub(crate) services: &'a crate::services::Services,
+    pub(crate) gateways: &'a crate::gateways::Gateways,
     pub(crate) pods: &'a Pods,
     pub(crate) proxies: &'a Proxies,
     pub(crate) names: &'a NameStatus,

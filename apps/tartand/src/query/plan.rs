@@ -63,7 +63,7 @@ impl View<'_> {
         };
         Ok(Prediction {
             refusal: NetworkProposal::new(objects)?.conflict(self),
-            changes: change.settings(),
+            changes: [change.settings(), query::source_changes(self.state.world(), &world)].concat(),
             outages: change.outages(),
             requirements: change.requirements(),
             new_pools: change.new_pools(),

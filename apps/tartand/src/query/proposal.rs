@@ -1,23 +1,25 @@
-//! Checks networks and pools for conflicts with the cluster before they are written.
+//! Checks networks, pools and egress gateways for conflicts with the cluster before they are written.
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::query;
 use tartan_objects::calico::IpPool;
+use tartan_objects::egress::EgressGateway;
 use tartan_objects::network::Network;
 use tartan_objects::object::Object;
 
 use crate::query::View;
 use crate::reply::failure;
 
-/// The networks and IPPools among the objects of a request.
+/// The networks, IPPools and EgressGateways among the objects of a request.
 #[derive(Default)]
 pub(crate) struct NetworkProposal {
     networks: Vec<Network>,
     pools: Vec<IpPool>,
+    gateways: Vec<EgressGateway>,
 }
 
 impl NetworkProposal {
-    /// Collects the networks and pools among `objects`. Fails if a network is invalid.
+    /// Collects these objects. Fails if a network is invalid.
     pub(crate) fn new(objects: &[Object]) -> Result<NetworkProposal, Failure> {
         let mut proposal = NetworkProposal::default();
         for object in objects {
@@ -28,6 +30,7 @@ impl NetworkProposal {
                     proposal.networks.push(network.resolve().map_err(invalid)?)
                 }
                 Object::IpPool(pool) => proposal.pools.push(pool.clone()),
+                Object::EgressGateway(gateway) => proposal.gateways.push(gateway.clone()),
                 _ => {}
             }
         }
@@ -35,11 +38,14 @@ impl NetworkProposal {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.networks.is_empty() && self.pools.is_empty()
+        self.networks.is_empty() && self.pools.is_empty() && self.gateways.is_empty()
     }
 
     /// Describes a conflict between the proposal and the cluster's nodes or other networks, if there is one.
     pub(crate) fn conflict(&self, view: &View<'_>) -> Option<String> {
+        if let Some(conflict) = query::gateway_conflict(view.state.world(), &self.gateways) {
+            return Some(conflict);
+        }
         let (network, conflict) = query::conflicts(view.state.world(), &self.networks, &self.pools)?;
         Some(format!("ClusterNetwork {network}: {conflict}"))
     }

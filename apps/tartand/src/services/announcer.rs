@@ -1,4 +1,4 @@
-//! Passes the LoadBalancer addresses to the [election thread](super::elections), and reports its results.
+//! Passes the LoadBalancer and egress addresses to the [election thread](super::elections), and reports its results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -11,7 +11,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use tartan_decide::World;
 use tartan_decide::query::LinkAddress;
 use tartan_kernel::AddressProxy;
-use tartan_model::{Code, Family, IfName, Names, NodeId, ObjectName};
+use tartan_model::{Code, Family, IfName, Name, Names, NodeId, ObjectName};
 use tartan_services::election::{Cluster, Holder, RateLimit, Risk};
 use tracing::warn;
 
@@ -21,6 +21,8 @@ use crate::poll::PollSet;
 
 pub(super) struct Announcer {
     addresses: BTreeMap<ObjectName, Vec<LinkAddress>>,
+    /// The addresses of each EgressGateway for which this node is a candidate.
+    gateways: BTreeMap<Name, Vec<LinkAddress>>,
     has_changed: bool,
     /// The cluster in the thread's last inputs.
     cluster: Option<Cluster>,
@@ -40,6 +42,7 @@ impl Announcer {
             .context("cannot create an eventfd")?;
         Ok(Announcer {
             addresses: BTreeMap::new(),
+            gateways: BTreeMap::new(),
             has_changed: false,
             cluster: None,
             thread: None,
@@ -66,16 +69,33 @@ impl Announcer {
         }
     }
 
+    pub(super) fn clear_services(&mut self) {
+        self.has_changed |= !mem::take(&mut self.addresses).is_empty();
+    }
+
+    pub(super) fn set_gateways(&mut self, gateways: BTreeMap<Name, Vec<LinkAddress>>) {
+        self.has_changed |= self.gateways != gateways;
+        self.gateways = gateways;
+    }
+
+    fn all(&self) -> impl Iterator<Item = &LinkAddress> {
+        self.addresses.values().chain(self.gateways.values()).flatten()
+    }
+
+    /// Returns the EgressGateway that has an address.
+    fn gateway_with(&self, address: IpAddr) -> Option<&Name> {
+        self.gateways.iter().find(|(_, all)| all.iter().any(|it| it.address == address)).map(|(name, _)| name)
+    }
+
     pub(super) fn links(&self) -> BTreeSet<(IfName, Family)> {
-        self.addresses.values().flatten().map(|it| (it.link.clone(), Family::of(it.address))).collect()
+        self.all().map(|it| (it.link.clone(), Family::of(it.address))).collect()
     }
 
     /// Stops answering for all addresses, including the addresses of a previous agent.
-    pub(super) fn stop(&mut self) {
+    fn stop(&mut self) {
         if mem::replace(&mut self.is_cleared, true) {
             return;
         }
-        self.addresses.clear();
         self.thread = None;
         self.cluster = None;
         self.results = Results::default();
@@ -87,7 +107,7 @@ impl Announcer {
 
     /// Exchanges data with the thread. `is_current` is true if the kernel has all changes from the store.
     pub(super) fn settle(&mut self, world: &World, have_nodes_changed: bool, is_current: bool) {
-        if self.addresses.is_empty() {
+        if self.all().next().is_none() {
             return self.stop();
         }
         self.is_cleared = false;
@@ -122,7 +142,7 @@ impl Announcer {
 
     fn inputs(&self, world: &World, is_current: bool) -> Inputs {
         let mut addresses: BTreeMap<IpAddr, LinkAddress> = BTreeMap::new();
-        for next in self.addresses.values().flatten() {
+        for next in self.all() {
             addresses
                 .entry(next.address)
                 .and_modify(|it| it.ballot.merge(&next.ballot))
@@ -146,8 +166,7 @@ impl Announcer {
                 Some(is_foreign) => !is_foreign,
                 None => known.contains(address),
             };
-        let addresses =
-            self.addresses.values().flatten().map(|it| it.address).filter(is_uncontested).collect();
+        let addresses = self.all().map(|it| it.address).filter(is_uncontested).collect();
         if addresses == *known { None } else { Some(addresses) }
     }
 
@@ -167,9 +186,10 @@ impl Announcer {
         holders.filter_map(|holder| if let Holder::Node(node) = holder { Some(*node) } else { None })
     }
 
-    /// Returns the number of addresses for which a node answers.
+    /// Returns the number of LoadBalancer addresses for which a node answers.
     pub(super) fn held(&self, node: NodeId) -> usize {
-        self.results.outcomes.values().filter(|it| it.holders.contains(&Holder::Node(node))).count()
+        let held = self.results.outcomes.iter().filter(|(_, it)| it.holders.contains(&Holder::Node(node)));
+        held.filter(|(address, _)| self.gateway_with(**address).is_none()).count()
     }
 
     pub(super) fn conditions(&self, world: &World, out: &mut Conditions) {
@@ -184,6 +204,17 @@ impl Announcer {
     pub(super) fn problem(&self, world: &World, address: IpAddr) -> Option<(Code, String)> {
         let outcome =
             self.results.outcomes.get(&address).filter(|it| it.is_unsettled || it.risk.is_some())?;
+        if let Some(gateway) = self.gateway_with(address) {
+            // The election of the gateways reports a missing node.
+            let mac = outcome
+                .holders
+                .iter()
+                .find_map(|it| if let Holder::Other(mac) = it { Some(mac) } else { None })?;
+            let message = format!(
+                "EgressGateway {gateway}: the host {mac} has the address {address}; choose an unused address"
+            );
+            return Some((Code::EgressGatewayUnavailable, message));
+        }
         let users = self.addresses.iter().filter(|(_, all)| all.iter().any(|it| it.address == address));
         let subject = format!("the address {address} of Service {}", Names::of(users.map(|(name, _)| name)));
         let holders = Names::of(self.holders(world, address)?);

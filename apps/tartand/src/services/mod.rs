@@ -1,5 +1,5 @@
 //! The work for Services that is not a matter of desired kernel objects: ports, sysctls, stale conntrack entries, health
-//! checks, and answering for LoadBalancer addresses.
+//! checks, and answering for LoadBalancer and egress addresses.
 
 mod announcer;
 mod elections;
@@ -9,13 +9,13 @@ mod node_ports;
 mod stale_flows;
 mod sysctls;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use tartan_dataplane::services::Frontend;
+use tartan_dataplane::services::{Frontend, TABLE};
 use tartan_decide::{Scope, ServiceUpdate, Update, World, query};
 use tartan_kernel::Kernel;
 use tartan_model::{Code, NodeId, ObjectName};
@@ -32,6 +32,7 @@ use announcer::Announcer;
 use health::HealthPorts;
 use node_ports::NodePorts;
 use stale_flows::StaleFlows;
+pub(crate) use stale_flows::own_addresses;
 use sysctls::Sysctls;
 
 pub(crate) struct Services {
@@ -68,9 +69,13 @@ impl Services {
         let is_loaded = kernel.real().is_some_and(Kernel::has_services_table);
         state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
         let mut former_frontends = Vec::new();
-        if is_loaded && let Some(kernel) = kernel.real() {
-            former_frontends = kernel.service_frontends();
-            state.apply(Update::Services(ServiceUpdate::Uncontested(kernel.owned_service_addresses())));
+        if let Some(kernel) = kernel.real() {
+            let mut uncontested = kernel.floating_egress_addresses();
+            if is_loaded {
+                former_frontends = kernel.service_frontends();
+                uncontested.extend(kernel.owned_service_addresses());
+            }
+            state.apply(Update::Services(ServiceUpdate::Uncontested(uncontested)));
         }
         Ok(Services {
             is_in_kubernetes,
@@ -122,7 +127,7 @@ impl Services {
             dirty.extend(state.take_dirty());
         }
         let table = if is_cleared { None } else { state.world().services.table() };
-        self.sysctls.release(kernel, table);
+        self.sysctls.release(kernel, table, !is_cleared && state.world().gateways.is_active());
         for scope in dirty.iter() {
             if let Scope::Service(name) = scope {
                 self.changed.insert(name.clone());
@@ -146,7 +151,7 @@ impl Services {
         self.table_failure = sync.kernel().real().and_then(|kernel| kernel.services_table_failure());
         let is_active =
             state.world().services.table().is_some() && !sync.is_cleared() && self.table_failure.is_none();
-        let is_loaded = is_active && (state.world().services.is_loaded() || sync.view().has_services_table());
+        let is_loaded = is_active && (state.world().services.is_loaded() || sync.view().has_table(TABLE));
         if is_loaded != state.world().services.is_loaded() {
             state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
         }
@@ -172,15 +177,20 @@ impl Services {
             self.announcer.set_service(&name, query::link_addresses(world, &name));
         }
         let is_current = is_loaded && self.unloaded.is_empty();
-        let is_replaced = if is_active { is_current } else { !sync.view().has_services_table() };
+        let is_replaced = if is_active { is_current } else { !sync.view().has_table(TABLE) };
         if is_replaced && !self.former_frontends.is_empty() {
             self.stale_flows.note_former(mem::take(&mut self.former_frontends));
         }
-        if is_active {
-            self.announcer.settle(world, self.have_nodes_changed, is_current && cluster.connection().is_ok());
-        } else {
-            self.announcer.stop();
+        if !is_active {
+            self.announcer.clear_services();
         }
+        self.announcer.set_gateways(if sync.is_cleared() {
+            BTreeMap::new()
+        } else {
+            query::gateway_addresses(world)
+        });
+        let has_all_changes = (is_current || !is_active) && cluster.connection().is_ok();
+        self.announcer.settle(world, self.have_nodes_changed, has_all_changes);
         self.have_nodes_changed = false;
         self.health.settle(is_loaded && self.is_in_kubernetes, is_current, world.services.is_draining(), now);
         let Some(kernel) = sync.kernel().real() else { return };

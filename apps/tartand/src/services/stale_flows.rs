@@ -103,7 +103,7 @@ fn delete(pass: &Pass, peers: BTreeSet<IpAddr>) -> Outcome {
     Ok(servers.into_inner())
 }
 
-pub(super) fn own_addresses() -> nix::Result<BTreeSet<IpAddr>> {
+pub(crate) fn own_addresses() -> nix::Result<BTreeSet<IpAddr>> {
     let mut all = BTreeSet::new();
     for address in getifaddrs()?.filter_map(|interface| interface.address) {
         if let Some(address) = address.as_sockaddr_in() {

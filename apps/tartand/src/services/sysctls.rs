@@ -49,7 +49,7 @@ impl Sysctls {
     }
 
     /// Restores the sysctls that the table does not need. This precedes its change, because it guards `route_localnet`.
-    pub(super) fn release(&mut self, kernel: &mut Kernel, table: Option<&Options>) {
+    pub(super) fn release(&mut self, kernel: &mut Kernel, table: Option<&Options>, has_gateways: bool) {
         let changed = self.changed.get_or_insert_with(|| {
             let mut keys = BTreeSet::from([
                 SysctlKey::TcpTimeoutCloseWait,
@@ -65,6 +65,14 @@ impl Sysctls {
             keys
         });
         let is_unneeded = |key: &SysctlKey| {
+            if has_gateways
+                && matches!(
+                    key,
+                    SysctlKey::ProxyNdp | SysctlKey::Ipv4ProxyDelay(_) | SysctlKey::Ipv6ProxyDelay(_)
+                )
+            {
+                return false;
+            }
             table.is_none_or(|table| *key == SysctlKey::RouteAllLocalnet && !table.has_loopback)
         };
         for key in changed.extract_if(.., is_unneeded) {
@@ -76,7 +84,7 @@ impl Sysctls {
         }
     }
 
-    /// `links` has the links and families in which this node may answer for LoadBalancer addresses.
+    /// `links` has the links and families in which this node may answer for LoadBalancer or egress addresses.
     pub(super) fn set(
         &mut self,
         kernel: &mut Kernel,
@@ -95,11 +103,12 @@ impl Sysctls {
             if table.has_loopback {
                 wanted.push((SysctlKey::RouteAllLocalnet, 1));
             }
-            for (link, family) in links {
-                match family {
-                    Family::Ipv4 => wanted.push((SysctlKey::Ipv4ProxyDelay(link.clone()), 0)),
-                    Family::Ipv6 => wanted
-                        .extend([(SysctlKey::Ipv6ProxyDelay(link.clone()), 0), (SysctlKey::ProxyNdp, 1)]),
+        }
+        for (link, family) in links {
+            match family {
+                Family::Ipv4 => wanted.push((SysctlKey::Ipv4ProxyDelay(link.clone()), 0)),
+                Family::Ipv6 => {
+                    wanted.extend([(SysctlKey::Ipv6ProxyDelay(link.clone()), 0), (SysctlKey::ProxyNdp, 1)])
                 }
             }
         }

@@ -130,7 +130,7 @@ impl Tunnel {
 
     /// Marks the tunnel's setup as stale if it may depend on `scope`, a recomputed part of the desired state.
     pub(crate) fn note(&mut self, scope: &Scope) {
-        self.is_stale |= matches!(scope, Scope::Node | Scope::Network(_) | Scope::Peer(_));
+        self.is_stale |= matches!(scope, Scope::Node | Scope::Network(_) | Scope::Peer(_) | Scope::Gateways);
     }
 
     /// Sends the desired setup to the tunnel thread, and sets the kernel's desired IPsec states and policies.

@@ -159,7 +159,11 @@ fn translate(f: Family) -> Vec<Rule> {
 fn check(f: Family) -> Vec<Rule> {
     let to_gateway = |way| vec![is_local(Source(f), f), way, SetHopLimit(f, ONE_HOP), ACCEPT];
     vec![
-        vec![SERVED[f].contains([CtSource(Original, f), Source(f)]), ACCEPT],
+        vec![
+            SERVED[f].contains([CtSource(Original, f), Source(f)]),
+            DESTINATIONS[f].contains([Source(f), Destination(f)]),
+            ACCEPT,
+        ],
         to_gateway(is(Field::Oifname, DEVICES)),
         to_gateway(DIRECT_GATEWAYS[f].contains([NextHop(f)])),
         vec![Statement::Counter, DROP],

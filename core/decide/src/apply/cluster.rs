@@ -162,6 +162,12 @@ pub(super) fn set_object(world: &mut World, key: ObjectKey, object: Option<Arc<O
             // This node's labels decide which IPPools it may use.
             if name == world.local.name().as_str() { effects.and(recompose_networks(world)) } else { effects }
         }
+        ObjectKind::EgressGateway => {
+            // New pods wait for their labels while a gateway exists, and its addresses can start the BGP speaker.
+            let waiting = world.workloads.keys().cloned().map(Scope::Endpoint);
+            let effects = dirty(waiting.chain(world.networks.names().cloned().map(Scope::Network)));
+            effects.and(bgp_changed(world))
+        }
         // Any decision may depend on the object. Add a match arm for a kind to make its updates cheaper.
         _ => dirty(world.scopes()),
     }

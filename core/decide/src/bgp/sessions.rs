@@ -83,7 +83,7 @@ impl<'a> Sessions<'a> {
             own: bgp_node(own),
             configuration: world.objects.bgp_configuration(GLOBAL).cloned().unwrap_or_default(),
             pod_ranges: pod_ranges(world),
-            service_ranges: super::services::ranges(world),
+            service_ranges: [super::services::ranges(world), egress_addresses(world)].concat(),
             unexported: world
                 .networks
                 .with_bgp(&world.local)
@@ -287,6 +287,12 @@ pub(crate) fn default_asn(world: &World) -> Option<Asn> {
         of_network.or_else(|| world.policy_inputs().speaks_bgp().then(|| Bgp::default().as_number))?;
     let configured = world.objects.bgp_configuration(GLOBAL).and_then(|all| all.as_number);
     Some(configured.map_or_else(|| as_number.get(), AsNumber::get))
+}
+
+/// Returns the addresses of all egress gateways. Like those of Services, they are announced to routers and never imported.
+fn egress_addresses(world: &World) -> Vec<Cidr> {
+    let gateways = world.objects.all::<tartan_objects::egress::EgressGateway>();
+    gateways.flat_map(|gateway| &gateway.spec.addresses).copied().map(Cidr::host).collect()
 }
 
 /// Returns the BGP settings from a node's Calico Node object, with defaults for those that are not set.

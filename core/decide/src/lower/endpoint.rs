@@ -9,7 +9,7 @@ use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::strays::RECEIVERS;
 use tartan_dataplane::{
     Address, Link, LinkKind, Neighbor, NetnsToken, Peer, Route, Row, Rows, Scope as AddressScope, Sysctl,
-    SysctlKey, receiver_tag,
+    SysctlKey, egress, receiver_tag,
 };
 use tartan_model::{
     Attachment, Cidr, Endpoint, Family, HostPort, IfName, InterfaceAddress, Mac, Runtime, SleeveEnd,
@@ -128,6 +128,15 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
     };
     let limit = endpoint.bandwidth.ingress.map(|rate| limit(&endpoint.link, rate, choice.mtu));
     let mut filter: Vec<Row> = choice.policy_rows.iter().cloned().map(Row::Policy).collect();
+    // These rows stay until the link is down, because they keep a selected pod from leaving with another address.
+    if let Some(destinations) = &choice.gateway_destinations {
+        for address in endpoint.addresses.iter().copied() {
+            filter.push(egress::LOCAL_PODS.element(egress::TABLE, (address,)));
+            if !destinations.is_empty() {
+                filter.extend(egress::selected(address, destinations));
+            }
+        }
+    }
     if choice.open {
         filter.extend(lower_guard(endpoint));
         let extra = |range: &Cidr| {

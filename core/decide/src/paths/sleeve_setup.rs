@@ -44,6 +44,9 @@ pub struct SleevePeer {
     pub key: Option<PublicKey>,
     /// The peer's blocks in all networks.
     pub blocks: Vec<Cidr>,
+    /// The addresses of this node's pods whose egress gateway is the peer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub egress_clients: Vec<IpAddr>,
     /// This node's source address for VXLAN to the peer, or `None` if IPsec is not used for the peer.
     pub ipsec_from: Option<IpAddr>,
     /// True if VXLAN with IPsec works. A key change is then complete only after the kernel has applied it, too. This
@@ -109,6 +112,7 @@ fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
     let ipsec_from = Some(underlay.local).filter(|_| is_vxlan_encrypted && !has_nat);
     let networks = world.networks.names();
     let fails = |path| world.peers.path_state(peer, path).fault.is_some();
+    let steered = world.gateways.steering().steered.iter();
     Some(SleevePeer {
         address: SocketAddr::new(underlay.remote, end.port.get()),
         is_behind_nat: has_nat && peer.translated_address(underlay.family).is_some(),
@@ -116,6 +120,7 @@ fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
         needs_keepalive: is_hidden(own),
         key: end.key.filter(|_| paths::encryption::shared_key(world, peer).is_none()),
         blocks: networks.flat_map(|network| world.ipam.served_blocks(network, &peer.id)).collect(),
+        egress_clients: steered.filter(|(_, node)| **node == peer.id).map(|(pod, _)| *pod).collect(),
         ipsec_from,
         is_on_vxlan: ipsec_from.is_some() && !fails(Path::Vxlan),
         is_fallback: fails(Path::Direct) || fails(Path::Vxlan) || fails(Path::WireGuard),

@@ -86,6 +86,13 @@ pub fn wireguard_peers(world: &World) -> WireGuardPeers {
             }
         }
     }
+    for (range, node) in &world.gateways.steering().destinations {
+        if let Some(end) = world.peers.get(node).and_then(|node| node.wireguard)
+            && all.peers.contains_key(&end.key)
+        {
+            all.allowed.entry(*range).or_insert(end.key);
+        }
+    }
     all
 }
 

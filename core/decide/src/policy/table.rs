@@ -40,7 +40,9 @@ pub(crate) fn decide_policy(world: &World, scope: &Scope) -> Vec<rows::PolicyRow
         | Scope::Peer(_)
         | Scope::Endpoint(_)
         | Scope::Services
-        | Scope::Service(_) => None,
+        | Scope::Service(_)
+        | Scope::Gateways
+        | Scope::GatewayClients(_) => None,
     };
     row.into_iter().collect()
 }

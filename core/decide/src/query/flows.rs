@@ -21,6 +21,7 @@ use crate::addresses::PodAt;
 use crate::lookups::{self, Age};
 use crate::policy::endpoints;
 use crate::query::evaluation::{Attempt, observed};
+use crate::query::gateways::departure;
 use crate::query::topology::{self, Topology};
 use crate::query::{denials, explain, policies};
 use crate::{Choice, Scope, World, addresses};
@@ -213,6 +214,9 @@ fn describe(world: &World, flow: &Flow, age: Age, decide: impl FnOnce() -> Decis
     } else if server.party.kind == PartyKind::Outside {
         server.party.is_lookup_expired =
             lookups::name_server(world, flow, &mut server.party) && age == Age::New;
+        if let Some(Ok((_, source))) = departure(world, flow.client, flow.server).map(|it| it.outcome) {
+            server.party.egress_address = Some(source);
+        }
     }
     let remote = |end: &Owner, address| {
         let node = end.node.filter(|node| *node != world.local.id())?;

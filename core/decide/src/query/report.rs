@@ -210,7 +210,9 @@ pub fn report_routes(world: &World, installed: impl Fn(&Row) -> bool) -> Vec<Rou
         let Some(choice) = world.decide(&scope).choice else { continue };
         let purpose = purpose_of(world, &choice);
         for row in crate::lower(&choice, None) {
-            if let Row::Route(route) = &row {
+            if let Row::Route(route) = &row
+                && route.table.is_main()
+            {
                 rows.push(RouteRow { purpose: purpose.clone(), ..report_route(route, installed(&row)) });
             }
         }
@@ -228,6 +230,7 @@ fn purpose_of(world: &World, choice: &Choice) -> String {
         }
         Choice::Policy(_) => "policy".into(),
         Choice::Services(_) => "services".into(),
+        Choice::Gateways(_) => "egress gateway".into(),
     }
 }
 

@@ -93,5 +93,6 @@ pub fn with_staged(world: &World) -> Option<World> {
         policy,
         services: world.services.clone(),
         lookups: world.lookups.clone(),
+        gateways: world.gateways.clone(),
     })
 }

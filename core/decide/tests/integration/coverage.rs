@@ -37,7 +37,9 @@ classify! {
         // Only a starting agent applies these. `restart_from_journal_gives_same_decisions` derives them from records.
         LastUplink, Bridge, Epoch, RestoredRelease, RestoredEndpoint,
         // No decision depends on it.
-        Lookups;
+        Lookups,
+        // The properties in `gateways` generate it.
+        Gateways;
 }
 
 #[test]

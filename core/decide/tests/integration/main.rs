@@ -13,6 +13,7 @@ mod containers;
 mod coverage;
 mod denials;
 mod forecast;
+mod gateways;
 mod generators;
 mod hosts;
 mod paths;

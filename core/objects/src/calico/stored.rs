@@ -12,6 +12,7 @@ use crate::core_v1::CoreVersion;
 use crate::istio::SecurityVersion;
 use crate::label::{LabelError, Labels, MAX_LABELS};
 use crate::meta::{Annotations, nullable};
+use crate::network::ApiVersion;
 
 /// The API version of the stored form.
 pub const STORED_VERSION: &str = "crd.projectcalico.org/v1";
@@ -61,6 +62,7 @@ pub trait Version<S> {
 }
 
 impl<S> Version<S> for AdminPolicyVersion {}
+impl<S> Version<S> for ApiVersion {}
 impl<S> Version<S> for ClusterPolicyVersion {}
 impl<S> Version<S> for CoreVersion {}
 impl<S> Version<S> for SecurityVersion {}

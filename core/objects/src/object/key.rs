@@ -82,6 +82,7 @@ mod tests {
             ("IPPool", "ippool/a"),
             ("IPReservation", "ipreservation/a"),
             ("IPAMConfiguration", "ipamconfiguration/a"),
+            ("EgressGateway", "egressgateway/a"),
             ("NetworkPolicy.projectcalico.org", "caliconetworkpolicy/ns/a"),
             ("GlobalNetworkPolicy", "globalnetworkpolicy/a"),
             ("StagedNetworkPolicy", "stagednetworkpolicy/ns/a"),

@@ -5,7 +5,7 @@
 use super::define::object_kinds;
 use super::kind::KindInfo;
 use crate::network::API_VERSION as TARTAN;
-use crate::{admin_policy, calico, cluster_policy, core_v1, istio, network, policy, service};
+use crate::{admin_policy, calico, cluster_policy, core_v1, egress, istio, network, policy, service};
 
 pub(super) const CALICO: &str = "projectcalico.org/v3";
 const ADMIN_POLICIES: &str = "policy.networking.k8s.io/v1alpha1";
@@ -75,6 +75,11 @@ object_kinds! {
         IpamConfiguration(calico::IpamConfiguration) {
             name: "IPAMConfiguration", api_version: CALICO, plural: "ipamconfigurations", prefix: "ipamconfiguration/",
             is_namespaced: false, generation: 0, words: &["ipamconfiguration", "ipamconfigurations", "ipamconfig", "ipamconfigs"],
+        }
+        /// A node through which selected pods leave the cluster, with a fixed source address.
+        EgressGateway(egress::EgressGateway) {
+            name: "EgressGateway", api_version: TARTAN, plural: "egressgateways", prefix: "egressgateway/",
+            is_namespaced: false, generation: 14, words: &["egressgateway", "egressgateways"],
         }
     }
     // These kinds go to the policy compiler as a `PolicyObject`.

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests panic on failure")]
 
 mod link;
+mod routed;
 
 use std::num::NonZeroU16;
 use std::time::Duration;

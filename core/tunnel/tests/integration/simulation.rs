@@ -273,6 +273,15 @@ fn unroutable_and_malformed_packets_are_counted() {
 }
 
 #[test]
+fn packets_without_a_route_go_to_the_peer_for_their_source() {
+    let mut line = Line::new(false, 1500);
+    line.configure(0, |peer| peer.sources = vec![[10, 1, 0, 1].into()]);
+    line.send(0, &["10.1.0.1", "10.1.0.2"].map(|source| datagram(source, "192.0.2.2", b"x").read()));
+    line.run(Duration::from_millis(10));
+    assert_eq!((line.nodes[1].received.len(), drops(&line, 0, DropReason::Unrouted)), (1, 1));
+}
+
+#[test]
 fn interleaved_packets_are_batched_per_peer() {
     let mut line = Line::new(false, 1500);
     line.settle();

@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use tartan_dataplane::nftables::{Set, Table, TableFamily, TableId};
 use tartan_dataplane::services::eviction;
-use tartan_dataplane::{Element, Notice, Row, Step, StepError};
+use tartan_dataplane::{Element, Notice, Row, Step, StepError, egress};
 
 use super::encode::in_table;
 use super::socket::{self, Batch, Nftables};
@@ -276,12 +276,15 @@ impl Tables {
         Ok(())
     }
 
-    /// Writes each table in a transaction of its own. A feature's table that the kernel does not support is left out.
+    /// Writes each table in a transaction of its own. A feature's table that the kernel does not support is left out,
+    /// except the one for egress gateways: without it, selected pods would leave with another address.
     fn write_separately(&mut self) -> StepResult {
         let unreadable = |error: KernelError| table_error(TableId::MAIN, read_error(&error));
         for table in self.needed.clone() {
             match self.write_table(&table) {
-                Err(error @ StepError::NoKernelOptions(_)) if table.id.name != TableId::MAIN => {
+                Err(error @ StepError::NoKernelOptions(_))
+                    if table.id.name != TableId::MAIN && table.id != egress::TABLE =>
+                {
                     self.waiting.extend(read_elements(&mut self.writer.nft, [&table]).map_err(unreadable)?);
                     self.needed.retain(|needed| needed.id != table.id);
                     self.unsupported.insert(table.id, error);

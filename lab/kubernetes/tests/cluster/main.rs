@@ -16,6 +16,7 @@ mod common;
 mod default_deny;
 mod degraded;
 mod envoy;
+mod gateway;
 mod manual;
 mod metrics;
 mod names;

@@ -4,6 +4,7 @@
 pub(crate) mod apps;
 pub(crate) mod calico_kinds;
 pub(crate) mod everyday;
+pub(crate) mod gateway;
 pub(crate) mod names;
 pub(crate) mod webhook;
 

@@ -31,6 +31,7 @@ fn canal_needs_no_kube_proxy() {
     cluster.installed(&["--preset", "canal", "--set", "network.services=true"]);
     Everyday::deploy(&cluster).check(false);
     crate::common::names::check_rules_by_name(&cluster);
+    crate::common::gateway::check_egress_gateway(&cluster);
     let namespace = cluster.namespace("life");
     let pods = namespace.pods(&["client@n1", "old@n2", "new@n2"]);
     pods.iter().for_each(|pod| pod.answer().unwrap());

@@ -6,22 +6,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use tartan_model::Family;
+pub(crate) use tartan_scenarios::gateways::outside;
 use tartan_scenarios::{Lab, inside, wait_until};
 
 /// Timeout for a reply that is expected to arrive.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time to wait for a packet that must not arrive.
 pub(crate) const NO_REPLY_WAIT: Duration = Duration::from_millis(300);
-
-/// Returns the address of the lab's external host.
-pub(crate) fn outside(family: Family) -> IpAddr {
-    match family {
-        Family::Ipv4 => "192.0.2.2",
-        Family::Ipv6 => "2001:db8:ffff::2",
-    }
-    .parse()
-    .unwrap()
-}
 
 /// Returns the name that `nft` uses for the family, in table names and header matches.
 pub(crate) fn nft_name(family: Family) -> &'static str {

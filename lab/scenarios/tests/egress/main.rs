@@ -1,4 +1,4 @@
-//! Tests of masquerading, host ports, Services, other programs' firewalls and isolation between networks.
+//! Tests of masquerading, egress gateways, host ports, Services, other programs' firewalls and isolation between networks.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -11,6 +11,7 @@ mod apart;
 mod capabilities;
 mod docker;
 mod foreign;
+mod gateway;
 mod harness;
 mod kube_proxy;
 mod leave;

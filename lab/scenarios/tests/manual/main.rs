@@ -43,6 +43,7 @@ pages! {
     default_deny: "docs/guides/default-deny.md" => in_lab,
     dns_names: "docs/guides/dns-names.md" => in_lab,
     egress: "docs/guides/egress.md" => in_lab,
+    egress_gateway: "docs/guides/egress-gateway.md" => in_lab,
     fast_path: "docs/guides/fast-path.md" => in_lab,
     flow_log: "docs/guides/flow-log.md" => in_lab,
     encryption: "docs/guides/encryption.md" => in_lab,

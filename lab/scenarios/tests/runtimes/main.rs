@@ -6,6 +6,7 @@
 
 mod firewalls;
 mod fleet;
+mod gateway;
 mod host;
 mod layouts;
 mod resolvers;

@@ -11,9 +11,8 @@ use tartan_api::rpc::Request;
 use tartan_api::verb::VerdictChange;
 use tartan_model::{Cidr, Family, ProtocolNumber};
 use tartan_netlab::agent;
-use tartan_scenarios::lookups::{
-    DENIED_TIMEOUT, RESOLVER, RESOLVER_V6, Stub, only_names, serve_echo, server_address,
-};
+use tartan_scenarios::gateways::{FLOATING, gateway, serve_sources, source_seen};
+use tartan_scenarios::lookups::{DENIED_TIMEOUT, RESOLVER, RESOLVER_V6, Stub, only_names, server_address};
 use tartan_scenarios::policies::apply;
 use tartan_scenarios::{Lab, SeededRng, calls, inside};
 
@@ -38,8 +37,14 @@ impl Connection {
         inside(&self.netns, || TcpStream::connect_timeout(&self.server, timeout).is_ok())
     }
 
-    /// Returns true if `explain` allows the connection, and its reason.
-    fn explain(&self, lab: &Lab) -> (bool, String) {
+    /// Returns the source that an outside server sees, if that is an egress address.
+    fn egress_address(&self) -> Option<IpAddr> {
+        let source = source_seen(&self.netns, self.server, calls::TIMEOUT).unwrap();
+        FLOATING.contains(&source.to_string().as_str()).then_some(source)
+    }
+
+    /// Returns true if `explain` allows the connection, its reason, and the egress address.
+    fn explain(&self, lab: &Lab) -> (bool, String, Option<IpAddr>) {
         let request = Request::Explain(Explain {
             source: self.client.clone(),
             destination: Party::Address(self.server.ip()),
@@ -56,8 +61,10 @@ impl Connection {
             &request,
             TIMEOUT,
         ) {
-            Ok(answer) => (answer.verdict == Verdict::Allow, answer.reason),
-            Err(error) if format!("{error:#}").contains("has no ready pod") => (false, format!("{error:#}")),
+            Ok(answer) => (answer.verdict == Verdict::Allow, answer.reason, answer.egress_address),
+            Err(error) if format!("{error:#}").contains("has no ready pod") => {
+                (false, format!("{error:#}"), None)
+            }
             Err(error) => panic!("{error:#}"),
         }
     }
@@ -67,7 +74,7 @@ fn lab_with_names(preset: &str) -> Lab {
     let lab =
         up(&format!("--preset {preset} --set trustedResolvers=[{RESOLVER}] --set lookupGraceSeconds=86400"));
     lab.serve_outside_names();
-    serve_echo(&lab.netns("outside"), PORT);
+    serve_sources(&lab.netns("outside"), PORT);
     add_pools(&lab, ON_LINK);
     for pod in PODS {
         for (name, family) in
@@ -146,15 +153,24 @@ fn try_all(lab: &Lab, connections: &[Connection], wrong: &mut Vec<String>) -> Ve
     thread::scope(|scope| {
         let mut attempts = Vec::new();
         for connection in connections {
-            let (is_allowed, reason) = connection.explain(lab);
+            let (is_allowed, reason, source) = connection.explain(lab);
             let timeout = if is_allowed { calls::TIMEOUT } else { DENIED_TIMEOUT };
-            attempts.push((connection, is_allowed, reason, scope.spawn(move || connection.works(timeout))));
+            attempts.push((
+                connection,
+                is_allowed,
+                reason,
+                source,
+                scope.spawn(move || connection.works(timeout)),
+            ));
         }
         let mut results = Vec::new();
-        for (Connection { client, server, .. }, is_allowed, reason, attempt) in attempts {
+        for (connection, is_allowed, reason, source, attempt) in attempts {
+            let Connection { client, server, target, .. } = connection;
             let works = attempt.join().unwrap();
             if works != is_allowed {
                 wrong.push(format!("explain: {client} to {server}: works: {works}, but: {reason}"));
+            } else if works && matches!(target, Target::Outside(_)) && connection.egress_address() != source {
+                wrong.push(format!("explain: {client} to {server}: the egress address is not {source:?}"));
             }
             results.push(works);
         }
@@ -223,8 +239,7 @@ fn check_seed(lab: &Lab, seed: u64, failures: &mut Vec<String>) -> usize {
     count
 }
 
-fn check_seeds(preset: &str, first: u64) {
-    let lab = lab_with_names(preset);
+fn check_seeds(lab: Lab, first: u64) {
     for (pod, node) in PODS.into_iter().zip(NODES) {
         relabel(&lab, pod, pod);
         let mut host = calico(
@@ -245,12 +260,25 @@ fn check_seeds(preset: &str, first: u64) {
 
 #[test]
 fn random_verdicts_are_right_with_canal() {
-    check_seeds("canal", 0);
+    check_seeds(lab_with_names("canal"), 0);
 }
 
 #[test]
 fn random_verdicts_are_right_with_calico() {
-    check_seeds("calico", 1000);
+    check_seeds(lab_with_names("calico"), 1000);
+}
+
+#[test]
+fn random_verdicts_and_sources_are_right_with_an_egress_gateway() {
+    let lab = lab_with_names("canal");
+    apply(&lab, &gateway("app in {'web2', 'client'}", &["n2"], &FLOATING).to_string());
+    for family in Family::ALL {
+        let server = SocketAddr::new(server_address(family, 1), PORT);
+        tartan_scenarios::wait_until("the gateway works", TIMEOUT, || {
+            source_seen(&lab.netns("default_client"), server, DENIED_TIMEOUT).is_some()
+        });
+    }
+    check_seeds(lab, 2000);
 }
 
 #[test]

@@ -8,6 +8,7 @@
 )]
 
 mod fast_path;
+mod gateway;
 mod other_networks;
 mod product_rules;
 mod sleeve;

@@ -19,8 +19,9 @@ const TEMPLATES: [&str; 4] = [
     include_str!("../../../../../deploy/chart/templates/change-feed.yaml"),
 ];
 /// The CRDs of the API group `tartan.dev`.
-pub(super) const OWN_CRDS: [&str; 4] = [
+pub(super) const OWN_CRDS: [&str; 5] = [
     include_str!("../../../../../deploy/chart/crds/clusternetworks.yaml"),
+    include_str!("../../../../../deploy/chart/crds/egressgateways.yaml"),
     include_str!("../../../../../deploy/chart/crds/nodestates.yaml"),
     include_str!("../../../../../deploy/chart/crds/nodeendpoints.yaml"),
     include_str!("../../../../../deploy/chart/crds/addressblocks.yaml"),

@@ -19,6 +19,7 @@ use tartan_objects::calico::{
 };
 use tartan_objects::cluster_policy::ClusterPolicySpec;
 use tartan_objects::core_v1::NamedPort;
+use tartan_objects::egress::EgressGatewaySpec;
 use tartan_objects::endpoint::{PublishedEndpoint, valid_labels};
 use tartan_objects::network::{Bgp, BgpRouter, Spec, Vxlan};
 use tartan_objects::object::options;
@@ -73,6 +74,7 @@ fn crd_keys_match_the_parsed_keys() {
     assert_defined::<BgpRouter>(network, "spec.bgp.peers.*");
     assert_defined::<PasswordSource>(network, "spec.bgp.peers.*.password");
     assert_defined::<SecretKeyRef>(network, "spec.bgp.peers.*.password.secretKeyRef");
+    assert_defined::<EgressGatewaySpec>("tartan.dev/EgressGateway", "spec");
     let configuration = "projectcalico.org/BGPConfiguration";
     assert_defined::<BgpConfigurationSpec>(configuration, "spec");
     assert_defined::<ServiceRange>(configuration, "spec.serviceClusterIPs.*");

@@ -114,12 +114,13 @@ pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool, shows_names: bool) 
         let mut cells = edge_cells(row);
         cells.truncate(5);
         let expired = row.destination.is_lookup_expired.then(|| "the DNS lookup had expired".to_owned());
+        let egress = row.destination.egress_address.map(|address| format!("leaves as {address}"));
         let failed = (row.refused + row.unanswered).to_string();
         cells.extend([
             failed,
             bytes(row.bytes_sent),
             bytes(row.bytes_received),
-            remark(&row.decision, row.failure.as_ref().or(expired.as_ref())),
+            remark(&row.decision, row.failure.as_ref().or(expired.as_ref()).or(egress.as_ref())),
         ]);
         cells
     };

@@ -35,6 +35,7 @@ pub(crate) fn objects(kind: ObjectKind, objects: &[Object]) -> String {
         ObjectKind::IpPool => table!(IpPool),
         ObjectKind::IpReservation => table!(IpReservation),
         ObjectKind::IpamConfiguration => table!(IpamConfiguration),
+        ObjectKind::EgressGateway => table!(EgressGateway),
         ObjectKind::Policy(kind) => policies::objects(kind, objects),
     }
 }

@@ -54,6 +54,8 @@ const API_SERVERS: &str = "endpoints of the API server";
 const SERVICES: &str = "Services";
 const SERVICE_ENDPOINTS: &str = "endpoints of Services";
 const MESH_SERVICES: &str = "Services of the mesh";
+/// The name of the watch of EgressGateways, which is the first word of that kind.
+const GATEWAYS: &str = "egressgateway";
 /// A pseudo-watch that stays pending forever if another node has this node's ID, which blocks the initial sync.
 const ID: &str = "the id of this node";
 /// The names of the DNS Service in kubeadm and most distributions, in Kubespray, and in RKE2.
@@ -343,9 +345,9 @@ impl Reader {
             Event::Failed(why) if part == CALICO_BLOCKS && self.unmigrated.has_calico() => {
                 self.connection.set_failure(part, Some(why));
             }
-            // The RBAC rules of earlier releases forbid these two watches. Continue without them.
+            // The RBAC rules of earlier releases forbid these watches. Continue without them.
             Event::Failed(why)
-                if [SERVICE_RANGES, CALICO_BLOCKS].contains(&part) && why.contains("forbidden") =>
+                if [SERVICE_RANGES, CALICO_BLOCKS, GATEWAYS].contains(&part) && why.contains("forbidden") =>
             {
                 if self.pending.contains(part) {
                     warn!("{part} are not checked; apply the current manifest: {why}");
@@ -485,6 +487,8 @@ impl Reader {
                     let mut labels = self.labels.clone();
                     // The Node's labels override the labels from the configuration.
                     labels.extend(node.labels().clone());
+                    self.remote_pods.set_own_labels(&self.name, labels.clone(), Instant::now());
+                    self.watch_remote_pods();
                     self.update([Update::OwnLabels(labels)]);
                 }
                 self.update([Update::PodCidrs(node.pod_cidrs())]);
@@ -826,6 +830,10 @@ impl Reader {
         let deletion = || ObjectKey::new(kind, name).filter(|_| complaint.is_none()).map(Update::deleted);
         let update = update.or_else(deletion);
         update.iter().for_each(|update| self.load_balancers.take_update(update));
+        if let (ObjectKind::EgressGateway, Some(Update::Object(_, object))) = (kind, &update) {
+            self.remote_pods.set_gateway(name, object.as_deref(), Instant::now());
+            self.watch_remote_pods();
+        }
         match (update, name.parse()) {
             (Some(Update::Object(_, object)), Ok(name)) if kind == ObjectKind::IpPool => {
                 let pool = match object.as_deref() {

@@ -1,10 +1,13 @@
 //! Decides when the agent watches the pods of other nodes. Each pod change is sent to every watching agent, so this
 //! watch is the largest load that Tartan puts on the API server.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use tartan_objects::calico::ObjectSelector;
+use tartan_objects::endpoint::built_in_node_labels;
 use tartan_objects::network::Network;
+use tartan_objects::object::Object;
 
 use crate::cluster::{ClusterEvent, Proposal, hold};
 
@@ -16,12 +19,22 @@ const LINGER: Duration = Duration::from_secs(30);
 pub(super) struct RemotePods {
     /// The names of the networks that need the watch.
     networks: BTreeSet<String>,
+    gateways: GatewaySelectors,
     /// The time at which a command or a network last needed it.
     last_used: Option<Instant>,
     is_watching: bool,
     is_listed: bool,
     /// Changes of networks that wait for the list, in order.
     deferred: Vec<ClusterEvent>,
+}
+
+/// Determines whether this node may be an egress gateway, which must know the pods that it serves.
+#[derive(Default)]
+struct GatewaySelectors {
+    /// The `nodeSelector` of each EgressGateway.
+    selectors: BTreeMap<String, Option<ObjectSelector>>,
+    own_labels: BTreeMap<String, String>,
+    is_selected: bool,
 }
 
 /// Returns true if agents need remote pods to run a network, or to predict the outages of a change. `versions` has
@@ -45,6 +58,31 @@ impl RemotePods {
         }
     }
 
+    /// Records an EgressGateway, or its deletion.
+    pub(super) fn set_gateway(&mut self, name: &str, object: Option<&Object>, now: Instant) {
+        if let Some(Object::EgressGateway(gateway)) = object {
+            self.gateways.selectors.insert(name.into(), gateway.spec.node_selector.clone());
+        } else {
+            self.gateways.selectors.remove(name);
+        }
+        self.match_gateways(now);
+    }
+
+    pub(super) fn set_own_labels(&mut self, node: &str, labels: BTreeMap<String, String>, now: Instant) {
+        self.gateways.own_labels = built_in_node_labels(node);
+        self.gateways.own_labels.extend(labels);
+        self.match_gateways(now);
+    }
+
+    fn match_gateways(&mut self, now: Instant) {
+        let GatewaySelectors { selectors, own_labels, is_selected } = &mut self.gateways;
+        if *is_selected {
+            self.last_used = Some(now);
+        }
+        *is_selected =
+            selectors.values().any(|selector| selector.as_ref().is_none_or(|it| it.matches(own_labels)));
+    }
+
     /// Records that a command needs the pods.
     pub(super) fn request(&mut self, now: Instant) {
         self.last_used = Some(now);
@@ -52,6 +90,7 @@ impl RemotePods {
 
     fn are_wanted(&self, now: Instant) -> bool {
         !self.networks.is_empty()
+            || self.gateways.is_selected
             || !self.deferred.is_empty()
             || self.last_used.is_some_and(|at| now < at + LINGER)
     }
@@ -64,7 +103,7 @@ impl RemotePods {
     /// Returns true if the caller must end the watch, and forget the pods.
     pub(super) fn stop(&mut self, now: Instant) -> bool {
         if !self.are_wanted(now) {
-            *self = RemotePods::default();
+            *self = RemotePods { gateways: std::mem::take(&mut self.gateways), ..RemotePods::default() };
         }
         !self.is_watching
     }

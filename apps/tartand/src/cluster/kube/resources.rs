@@ -153,6 +153,7 @@ pub(super) fn of_kind(kind: ObjectKind, node: &str) -> Option<Resource> {
     match kind {
         ObjectKind::ClusterNetwork => Some(cluster_networks()),
         ObjectKind::NetworkPolicy => Some(Resource::builtin("/apis/networking.k8s.io/v1", "networkpolicies")),
+        ObjectKind::EgressGateway => Some(Resource::custom(TARTAN, kind.plural()).optional()),
         ObjectKind::Namespace => Some(namespaces()),
         ObjectKind::Pod => Some(pods().with_field("spec.nodeName", node)),
         ObjectKind::ServiceAccount => Some(Resource::builtin(CORE, "serviceaccounts").metadata_only()),

@@ -32,7 +32,8 @@ impl Unreadable {
     pub(super) fn split(&self) -> (Vec<String>, Vec<String>) {
         let (mut used, mut unused) = (Vec::new(), Vec::new());
         for ((kind, _), message) in &self.objects {
-            let is_used = *kind == ObjectKind::ClusterNetwork || !self.bgp_networks.is_empty();
+            let is_used = matches!(kind, ObjectKind::ClusterNetwork | ObjectKind::EgressGateway)
+                || !self.bgp_networks.is_empty();
             if is_used { &mut used } else { &mut unused }.push(message.clone());
         }
         (used, unused)

@@ -8,6 +8,7 @@ use super::path::{self, PathReport};
 use super::routing::RoutingState;
 use super::trace::{Finding, Trace};
 use crate::query::evaluation::Attempt;
+use crate::query::gateways::{Departure, departure};
 use crate::query::topology::Topology;
 use crate::query::{fast_path, forecast, forwarding, resolve};
 use crate::{World, addresses, segment};
@@ -65,6 +66,18 @@ fn evaluate_policies(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> 
 }
 
 fn translate_source(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
+    if let Some(Departure { gateway, outcome }) = departure(world, trace.flow.client, trace.flow.server) {
+        return match outcome {
+            _ if trace.is_denied() => None,
+            Ok((node, source)) => {
+                let node = addresses::node_name(world, node)?;
+                Some(Finding::Egress(source, format!("EgressGateway {gateway} on node {node}")))
+            }
+            Err(reason) => {
+                Some(Finding::Obstacle(format!("EgressGateway {gateway} drops the connection: {reason}")))
+            }
+        };
+    }
     let seen = world.visible_client(trace.flow.client, trace.flow.server);
     (seen != trace.flow.client).then_some(Finding::Masqueraded(seen))
 }
@@ -109,6 +122,8 @@ fn flow_cache(world: &World, routing: &dyn RoutingState, trace: &mut Trace) -> O
     };
     let is_cached = [Protocol::Tcp, Protocol::Udp].map(Protocol::number).contains(&trace.flow.protocol)
         && from != to
+        && departure(world, from, to)
+            .is_none_or(|it| it.outcome.is_ok_and(|(node, _)| node == world.local.id()))
         && trace.flow.port != tartan_dataplane::name_server::PORT
         && has_path
         && local.peek().is_some()

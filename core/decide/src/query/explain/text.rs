@@ -21,6 +21,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
     let (mut is_cached, mut masqueraded) = (false, None);
     let mut lookup = None;
     let leaving = &trace.outcome.leaving;
+    let mut egress_address = None;
     for finding in &trace.findings {
         match finding {
             Finding::Service { name, backends, port } => {
@@ -42,6 +43,10 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
                 after.extend((trace.name.is_some() || trace.is_denied()).then(|| text.clone()));
             }
             Finding::Masqueraded(seen) => masqueraded = Some(seen),
+            Finding::Egress(source, gateway) => {
+                egress_address = Some(*source);
+                after.push(format!("the server sees {source}, the address of {gateway}"));
+            }
             Finding::Hint(text) => hint = hint.or(Some(text)),
             Finding::Path(path) => hint = hint.or(path.hint.as_ref()),
             Finding::Cached => is_cached = true,
@@ -94,6 +99,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
         to: trace.shown_server.unwrap_or(flow.server),
         name: trace.name.clone(),
         lookup,
+        egress_address,
         verdict: if trace.is_denied() { Verdict::Deny } else { Verdict::Allow },
         direction: decisive.map(|step| step.direction),
         rule: decisive.map(|step| rule_name(world, &step.policy, step.rule)),

@@ -31,6 +31,8 @@ pub(super) enum Finding {
     Lookup(LookupState, String),
     /// The client's node masquerades the connection with this address.
     Masqueraded(IpAddr),
+    /// An egress gateway translates the connection to this address. The text names the gateway and its node.
+    Egress(IpAddr, String),
     Path(PathReport),
     /// A definite cause of packet loss. It says more than a problem that probes found on the path.
     Obstacle(String),

@@ -234,6 +234,7 @@ pub(super) fn service() -> Vec<Row> {
     let mut rows = Vec::new();
     for at in FAMILIES {
         rows.extend(egress::served(ip(at.pod), ip(at.egress)));
+        rows.extend(egress::destinations_of(ip(at.egress), &[Cidr::host(ip(at.server))]));
         rows.push(FLOATING.element(TABLE, (ip(at.egress),)));
     }
     rows

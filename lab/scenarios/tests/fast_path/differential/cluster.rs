@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tartan_model::Family;
+use tartan_scenarios::gateways::{FLOATING, gateway, outside, serve_sources, source_seen};
 use tartan_scenarios::policies::apply;
 use tartan_scenarios::{Container, Lab, Place, holds_within, wait_until};
 
@@ -15,6 +16,8 @@ use crate::testbed::service;
 
 /// The server port of the first connection slot. Each later slot uses the next port.
 pub(super) const FIRST_PORT: u16 = 7000;
+/// The port on which the outside host reports the source address of its clients.
+const SOURCE_PORT: u16 = 7998;
 /// Conntrack timeouts in seconds. They are long enough that no entry expires during a script, and far enough apart to tell
 /// which one applies.
 pub(super) const UNACKNOWLEDGED_TIMEOUT: u32 = 1000;
@@ -44,6 +47,7 @@ pub(super) struct Cluster {
     pub(super) wire: Host,
     pods_added: usize,
     has_own_service: bool,
+    has_gateway: bool,
     pub(super) lab: Lab,
 }
 
@@ -60,7 +64,10 @@ fn node_of(backend: usize) -> &'static str {
 }
 
 impl Cluster {
-    pub(super) fn up(Script { options, has_own_service, .. }: &Script, fast_path: &str) -> Cluster {
+    pub(super) fn up(
+        Script { options, has_own_service, has_gateway, .. }: &Script,
+        fast_path: &str,
+    ) -> Cluster {
         let all = format!(
             "--nodes 2 --pods 0 --family dual --underlay dual {options} --set mtu={MTU} --set fastPath={fast_path} \
              --set services=true --set serviceRanges=[10.96.0.0/16,fd00:10:96::/112]"
@@ -74,10 +81,11 @@ impl Cluster {
             client: Pod::add(&lab, "n1", BACKENDS, &[]),
             backends: (0..BACKENDS).map(|number| Pod::add(&lab, node_of(number), number, &[])).collect(),
             nodes,
-            outside: host("outside", vec![[192, 0, 2, 2].into()]),
+            outside: host("outside", Family::ALL.map(outside).into()),
             wire: host("wire", Vec::new()),
             pods_added: BACKENDS + 1,
             has_own_service: *has_own_service,
+            has_gateway: *has_gateway,
             lab,
         };
         // If a reset takes 10 ms, as in the sleeve under load, a client sends a tail loss probe (RFC 8985). The reset has deleted
@@ -86,6 +94,11 @@ impl Cluster {
             client.run("echo 0 >/proc/sys/net/ipv4/tcp_early_retrans");
         }
         cluster.deny(false);
+        if *has_gateway {
+            let selector = format!("tartan.dev/name == '{}'", cluster.client.host.name);
+            apply(&cluster.lab, &gateway(&selector, &["n2"], &FLOATING).to_string());
+            serve_sources(&cluster.outside.netns, SOURCE_PORT);
+        }
         (0..BACKENDS).filter(|_| *has_own_service).for_each(|backend| cluster.label(backend));
         cluster.select(0);
         cluster.backends.iter().for_each(|pod| cluster.wait_until_reached(pod));
@@ -107,6 +120,13 @@ impl Cluster {
                 client.reaches(&pod, 7999) && pod.reaches(&client, 7999)
             });
         }
+        for (family, source) in Family::ALL.into_iter().zip(FLOATING).filter(|_| self.has_gateway) {
+            let server = SocketAddr::new(outside(family), SOURCE_PORT);
+            wait_until("the gateway works", TIMEOUT, || {
+                source_seen(&self.client.host.netns, server, Duration::from_millis(300))
+                    == source.parse().ok()
+            });
+        }
     }
 
     /// Returns the host of a slot's client, and the address that it connects to.
@@ -126,6 +146,7 @@ impl Cluster {
         match pods.chain([&self.outside]).find(|host| host.addresses.contains(&address)) {
             Some(host) => host.name.clone(),
             None if address == service(Family::of(address)).ip() => "service".into(),
+            None if FLOATING.contains(&address.to_string().as_str()) => "gateway".into(),
             None => "node".into(),
         }
     }

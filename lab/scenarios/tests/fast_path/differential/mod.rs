@@ -114,7 +114,13 @@ fn generated_scripts_have_the_same_outcome() {
 #[track_caller]
 fn bytes_after<const N: usize>(is_tcp: bool, target: Target, steps: &[Step], pods: [&str; N]) -> [usize; N] {
     let (_lock, slots) = (lock(), vec![Slot { is_tcp, family: Family::Ipv4, target }]);
-    let players = play(&Script { options: CANAL, has_own_service: false, slots, steps: steps.to_vec() });
+    let players = play(&Script {
+        options: CANAL,
+        has_own_service: false,
+        has_gateway: false,
+        slots,
+        steps: steps.to_vec(),
+    });
     let players = players.unwrap_or_else(|report| panic!("{report}"));
     assert!(hits(&players) > 0, "nothing was cached");
     pods.map(|pod| players[1].connections[0].received.get(pod).map_or(0, |received| received.bytes))

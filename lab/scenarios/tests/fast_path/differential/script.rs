@@ -32,7 +32,7 @@ pub(super) enum Target {
     Backend(usize),
     /// From the client pod to a Service.
     Service,
-    /// From the client pod to the outside host, with masquerading.
+    /// From the client pod to the outside host, with masquerading or through an egress gateway.
     Outside,
     /// From the outside host to the Service's port on `n1`.
     NodePort,
@@ -138,6 +138,8 @@ pub(super) struct Script {
     pub(super) options: &'static str,
     /// True if Tartan implements the Service. Otherwise rules like kube-proxy's do.
     pub(super) has_own_service: bool,
+    /// True if `n2` is the egress gateway of the client pod.
+    pub(super) has_gateway: bool,
     pub(super) slots: Vec<Slot>,
     pub(super) steps: Vec<Step>,
 }
@@ -145,7 +147,13 @@ pub(super) struct Script {
 impl Script {
     pub(super) fn generate(seed: u64) -> Script {
         let options = [CANAL, BRIDGED_CANAL, CANAL, CALICO][(seed % 4) as usize];
-        let script = Script { options, has_own_service: seed % 3 == 1, slots: Vec::new(), steps: Vec::new() };
+        let script = Script {
+            options,
+            has_own_service: seed % 3 == 1,
+            has_gateway: seed % 5 == 4,
+            slots: Vec::new(),
+            steps: Vec::new(),
+        };
         let mut generator = Generator { chance: SeededRng::new(seed), script, path: "vxlan" };
         (0..SLOTS).for_each(|number| generator.add_slot(number % 3 != 2));
         for episode in 1..=EPISODES {
@@ -175,7 +183,10 @@ impl Generator {
     }
 
     fn add_slot(&mut self, is_tcp: bool) {
-        let (target, family) = self.destination();
+        let (mut target, mut family) = self.destination();
+        if self.script.has_gateway && self.script.slots.len() < SLOTS / 2 {
+            (target, family) = (Target::Outside, self.one_of(&Family::ALL));
+        }
         self.script.slots.push(Slot { is_tcp, family, target });
     }
 

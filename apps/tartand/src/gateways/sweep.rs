@@ -1,0 +1,178 @@
+//! Passes over the conntrack table in a thread. A pass deletes the entries whose source address is outdated, and counts the
+//! source ports that each server takes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nix::sys::eventfd::EventFd;
+use tartan_dataplane::SysctlKey;
+use tartan_decide::World;
+use tartan_decide::query::{self, Translation, TranslationCheck};
+use tartan_kernel::{Kernel, Translated, forget_translations};
+use tartan_model::Code;
+
+use crate::monitor::Conditions;
+use crate::reply::error_chain;
+use crate::services::own_addresses;
+
+/// The number of connections from one address to one server port at which new ones may fail. There are 64,512 ports, and the
+/// kernel tries only some of them (net/netfilter/nf_nat_core.c, `nf_nat_l4proto_unique_tuple`).
+const CROWDED: u32 = 58_000;
+/// The interval at which ports are counted while the conntrack table has enough entries, and at which a failure is retried.
+const COUNT_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+struct Findings {
+    /// The clients of the deleted entries.
+    clients: BTreeSet<IpAddr>,
+    /// The number of connections by egress address, protocol and server.
+    connections: BTreeMap<(IpAddr, u8, SocketAddr), u32>,
+}
+
+pub(super) struct Sweeper {
+    local: BTreeMap<IpAddr, Translation>,
+    /// The translations that local pods have had since the last pass that succeeded.
+    former: Vec<(IpAddr, Translation)>,
+    reassignments: u64,
+    is_due: bool,
+    /// The time of the next count. `None` while there is nothing to do without a change.
+    check_at: Option<Instant>,
+    started_at: Instant,
+    /// The result of the running pass, and the number of entries in `former` that it covers.
+    running: Option<(Receiver<Result<Findings, String>>, usize)>,
+    signal: Arc<EventFd>,
+    crowded: Vec<String>,
+    failure: Option<String>,
+}
+
+impl Sweeper {
+    pub(super) fn new(signal: Arc<EventFd>, now: Instant) -> Sweeper {
+        Sweeper {
+            local: BTreeMap::new(),
+            former: Vec::new(),
+            reassignments: 0,
+            is_due: false,
+            check_at: None,
+            started_at: now,
+            running: None,
+            signal,
+            crowded: Vec::new(),
+            failure: None,
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        if self.running.is_some() { None } else { self.check_at }
+    }
+
+    /// Schedules a pass if the translation of an existing pod has changed, and returns true in that case.
+    pub(super) fn note(&mut self, world: &World) -> bool {
+        let reassignments = world.gateways.reassignments();
+        let mut has_changed = mem::replace(&mut self.reassignments, reassignments) != reassignments;
+        if !has_changed && !world.gateways.is_active() {
+            return false;
+        }
+        for (pod, old) in mem::replace(&mut self.local, query::local_translations(world)) {
+            if self.local.get(&pod).is_some_and(|new| *new != old) {
+                has_changed = true;
+                self.former.push((pod, old));
+            }
+        }
+        self.is_due |= has_changed;
+        has_changed
+    }
+
+    pub(super) fn settle(&mut self, kernel: &mut Kernel, world: &World, now: Instant) {
+        if let Some((receiver, covered)) = &self.running {
+            let covered = *covered;
+            match receiver.try_recv() {
+                Err(TryRecvError::Empty) => return,
+                outcome => {
+                    self.finish(outcome.unwrap_or_else(|error| Err(error.to_string())), covered, kernel)
+                }
+            }
+        }
+        if self.check_at.is_some_and(|at| now >= at) {
+            let has_many =
+                kernel.sysctl_value(&SysctlKey::ConntrackCount).is_some_and(|count| count >= CROWDED);
+            self.is_due |= has_many || self.failure.is_some();
+            if !has_many {
+                self.crowded.clear();
+            }
+            self.started_at = now;
+        }
+        if mem::take(&mut self.is_due) {
+            self.start(TranslationCheck::new(world, self.former.clone()));
+            self.started_at = now;
+        }
+        let is_gateway = world.gateways.elected().values().any(|node| *node == world.local.id());
+        if !is_gateway {
+            self.crowded.clear();
+        }
+        self.check_at =
+            if is_gateway || self.failure.is_some() { Some(self.started_at + COUNT_INTERVAL) } else { None };
+    }
+
+    fn start(&mut self, check: TranslationCheck) {
+        let signal = self.signal.clone();
+        let (sender, receiver) = channel();
+        let run = move || {
+            // The send and the write fail only if the agent is stopping.
+            sender.send(pass(check)).ok();
+            signal.write(1).ok();
+        };
+        match thread::Builder::new().name("egress-flows".into()).spawn(run) {
+            Ok(_) => self.running = Some((receiver, self.former.len())),
+            Err(error) => self.failure = Some(error.to_string()),
+        }
+    }
+
+    fn finish(&mut self, outcome: Result<Findings, String>, covered: usize, kernel: &mut Kernel) {
+        self.running = None;
+        self.failure = outcome.as_ref().err().cloned();
+        let Ok(findings) = outcome else { return };
+        self.former.drain(..covered);
+        kernel.invalidate_flows(&findings.clients);
+        self.crowded.clear();
+        for ((source, _, server), count) in findings.connections {
+            self.crowded.push(format!(
+                "the egress address {source} has {count} connections to {server}, so its source ports are nearly exhausted \
+                 and new connections may fail; reuse connections, or split the pods between several EgressGateways"
+            ));
+        }
+    }
+
+    pub(super) fn conditions(&self, out: &mut Conditions) {
+        out.add_each(Code::EgressPortsExhausted, self.crowded.clone());
+        if let Some(error) = &self.failure {
+            let message =
+                format!("cannot delete the conntrack entries that have a former egress address: {error}");
+            out.add(Code::EgressGatewayProblem, message);
+        }
+    }
+}
+
+fn pass(mut check: TranslationCheck) -> Result<Findings, String> {
+    check.add_own_addresses(own_addresses().map_err(|error| error.to_string())?);
+    let mut findings = Findings::default();
+    let visit = |Translated { client, source, server, port }: Translated| {
+        if check.is_outdated(client, source, server) {
+            findings.clients.insert(client);
+            return true;
+        }
+        if let Some((protocol, port)) = port
+            && check.is_served(client, source)
+        {
+            *findings.connections.entry((source, protocol, SocketAddr::new(server, port))).or_default() += 1;
+        }
+        false
+    };
+    forget_translations(visit).map_err(|error| error_chain(&error))?;
+    findings.connections.retain(|_, count| *count >= CROWDED);
+    Ok(findings)
+}

@@ -1,0 +1,385 @@
+//! The inputs of the elections for egress gateways, and the reports about these gateways.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tartan_api::gateways::GatewayRow;
+use tartan_dataplane::services::stable_hash;
+use tartan_model::{Family, Feature, Name, Names, Node, NodeId, PodName};
+use tartan_objects::egress::EgressGateway;
+use tartan_services::election::{Ballot, Seat, Seats};
+
+use super::announcements::LinkAddress;
+use crate::gateways::choice::has_local_pods;
+use crate::gateways::objects::{Gateway, address_conflict, subnet_of};
+use crate::gateways::selection;
+use crate::{Condition, Phase, World, addresses, bgp};
+
+/// The input of the election of the active nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GatewayElection {
+    pub seats: Seats,
+    /// The local and the remote address for the messages to each node. They take the same path as the pods' packets.
+    pub addresses: BTreeMap<NodeId, [IpAddr; 2]>,
+}
+
+/// The state of this node's connections that decides how well it can serve a gateway.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GatewayFitness {
+    /// True if this node receives the store's changes.
+    pub is_current: bool,
+    /// The address of each BGP peer with an established session, with each family that the session carries.
+    pub sessions: BTreeSet<(IpAddr, Family)>,
+}
+
+impl GatewayFitness {
+    /// Returns true if a session leads to one of `routers`. `None` stands for any peer.
+    fn can_announce(&self, address: IpAddr, routers: &[Option<IpAddr>]) -> bool {
+        let is_router = |peer: IpAddr| routers.contains(&None) || routers.contains(&Some(peer));
+        self.sessions.iter().any(|(peer, family)| *family == Family::of(address) && is_router(*peer))
+    }
+}
+
+/// Returns the input of the election.
+pub fn gateway_election(world: &World, fitness: &GatewayFitness) -> GatewayElection {
+    let own = world.local.id();
+    let gateways = world.gateways.all();
+    let revisions = revisions(world);
+    let routers = world.local.node().map(|node| bgp::routers_of(world, &node)).unwrap_or_default();
+    // A router keeps the routes of a stopped agent until its restart time ends. With BFD, it withdraws them at once.
+    let has_bfd = needs_bgp_for_gateways(world)
+        && bgp::bgp_peers(world).values().any(|peer| peer.bfd.is_some_and(|watch| !watch.probes_kernel));
+    let route_lifetime = Duration::from_secs(if has_bfd { 0 } else { bgp::RESTART_TIME.into() });
+    let mut seats = BTreeMap::new();
+    for gateway in gateways {
+        // A node without an address in the pod network cannot exchange beacons.
+        let mut candidates = gateway.candidates.clone();
+        candidates.retain(|node| addresses_for(world, *node).is_some());
+        let routed = routed_addresses(world, gateway);
+        let mut ballot = ballot(world, Seat::key(&gateway.name), &candidates);
+        ballot.revision = revisions.get(&gateway.name).copied().unwrap_or_default() as u32;
+        ballot.is_cut_off =
+            !world.gateways.is_loaded() || routed.iter().any(|it| !fitness.can_announce(*it, &routers));
+        let max_absence = if routed.is_empty() { None } else { Some(route_lifetime) };
+        seats.insert(gateway.name.clone(), Seat { ballot, max_absence });
+    }
+    let mut nodes: BTreeSet<NodeId> =
+        gateways.iter().flat_map(|gateway| &gateway.candidates).copied().collect();
+    if nodes.contains(&own) || world.gateways.elected().values().any(|node| *node == own) {
+        nodes.extend(world.peers.iter().map(|node| node.id));
+    }
+    nodes.remove(&own);
+    let addresses: BTreeMap<NodeId, [IpAddr; 2]> =
+        nodes.into_iter().filter_map(|node| Some((node, addresses_for(world, node)?))).collect();
+    GatewayElection {
+        seats: Seats {
+            own,
+            seats,
+            peers: addresses.keys().copied().collect(),
+            is_current: fitness.is_current,
+        },
+        addresses,
+    }
+}
+
+fn ballot(world: &World, key: IpAddr, nodes: &[NodeId]) -> Ballot {
+    let named = nodes.iter().filter_map(|node| Some((*node, addresses::node_name(world, *node)?.as_str())));
+    Ballot::new(key, world.local.id(), named.collect())
+}
+
+/// Returns the addresses of a gateway that this node, as a candidate, would announce by BGP.
+fn routed_addresses(world: &World, gateway: &Gateway) -> Vec<IpAddr> {
+    if !gateway.is_announced || !gateway.candidates.contains(&world.local.id()) {
+        return Vec::new();
+    }
+    let mut addresses = gateway.spec.addresses.clone();
+    addresses.retain(|address| !world.local.uplink_addresses().any(|own| own.network().contains(*address)));
+    addresses
+}
+
+/// Returns true if the election depends on [`GatewayFitness::sessions`].
+pub fn needs_bgp_for_gateways(world: &World) -> bool {
+    world.gateways.all().iter().any(|gateway| !routed_addresses(world, gateway).is_empty())
+}
+
+/// Returns, for each gateway, a hash of the state that its active node needs.
+fn revisions(world: &World) -> BTreeMap<&Name, u64> {
+    let mut sums = BTreeMap::new();
+    for gateway in world.gateways.all() {
+        sums.insert(&gateway.name, stable_hash(&[&serde_json::to_vec(&gateway.spec).unwrap_or_default()]));
+    }
+    let mut pods: Vec<(IpAddr, &Gateway)> = world.gateways.remote_pods().collect();
+    for attached in world.workloads.endpoints().filter(|attached| attached.phase != Phase::Leaving) {
+        if let Some(gateway) = world.gateways.of_interface(&attached.endpoint.key) {
+            pods.extend(attached.endpoint.addresses.iter().map(|address| (*address, gateway)));
+        }
+    }
+    for (pod, gateway) in pods {
+        let hash = match pod {
+            IpAddr::V4(pod) => stable_hash(&[&pod.octets()]),
+            IpAddr::V6(pod) => stable_hash(&[&pod.octets()]),
+        };
+        sums.entry(&gateway.name).and_modify(|sum| *sum = sum.wrapping_add(hash));
+    }
+    sums
+}
+
+/// Returns this node's and another node's addresses in the first network and family in which both have one.
+fn addresses_for(world: &World, node: NodeId) -> Option<[IpAddr; 2]> {
+    for network in world.networks.names() {
+        for family in Family::ALL {
+            let Some(local) = world.ipam.source(network, family) else { continue };
+            let remote = if node == world.local.id() {
+                Some(local)
+            } else {
+                world.ipam.source_of(&node, network, family)
+            };
+            if let Some(remote) = remote {
+                return Some([local, remote]);
+            }
+        }
+    }
+    None
+}
+
+/// Returns the egress addresses in this node's subnet for which it is a candidate. Only the active node may answer for them.
+pub fn gateway_addresses(world: &World) -> BTreeMap<Name, Vec<LinkAddress>> {
+    let id = world.local.id();
+    let mut all: BTreeMap<Name, Vec<LinkAddress>> = BTreeMap::new();
+    let is_relevant =
+        |gateway: &&Gateway| !gateway.spec.addresses.is_empty() && gateway.candidates.contains(&id);
+    let mut gateways = world.gateways.all().iter().filter(is_relevant).peekable();
+    if gateways.peek().is_none() {
+        return all;
+    }
+    let (Some(node), Some(uplink)) = (world.local.node(), world.local.uplink()) else { return all };
+    for gateway in gateways {
+        let active = world.gateways.active(gateway).filter(|node| *node != id || world.gateways.is_loaded());
+        for address in gateway.spec.addresses.iter().copied() {
+            let Some(own) = subnet_of(&node, address) else { continue };
+            let ballot = ballot(world, address, active.as_slice());
+            let entry = LinkAddress { address, link: uplink.name.clone(), own, has_address: true, ballot };
+            all.entry(gateway.name.clone()).or_default().push(entry);
+        }
+    }
+    all
+}
+
+/// Returns, by name, the condition for each gateway that has candidates but no active node.
+pub fn vacant_gateways(world: &World) -> BTreeMap<Name, Condition> {
+    let mut all = BTreeMap::new();
+    for gateway in world.gateways.all() {
+        if gateway.fault.is_none() && world.gateways.active(gateway).is_none() {
+            let condition = Condition::gateway_fault(
+                gateway.name.clone(),
+                vacancy(world, gateway),
+                has_local_pods(world, gateway),
+            );
+            all.insert(gateway.name.clone(), condition);
+        }
+    }
+    all
+}
+
+fn vacancy(world: &World, gateway: &Gateway) -> String {
+    let names = Names::of(gateway.candidates.iter().filter_map(|node| addresses::node_name(world, *node)));
+    format!(
+        "none of its candidates ({names}) is active, as far as this node knows; check their agents, `tartan peers`, and \
+         their blocks in `tartan ipam`"
+    )
+}
+
+/// Describes why one of the proposed objects cannot have its addresses.
+pub fn gateway_conflict(world: &World, proposed: &[EgressGateway]) -> Option<String> {
+    let is_replaced =
+        |object: &&EgressGateway| proposed.iter().any(|new| new.metadata.name == object.metadata.name);
+    let kept: Vec<&EgressGateway> = world.objects.all().filter(|object| !is_replaced(object)).collect();
+    for (index, object) in proposed.iter().enumerate() {
+        let others = kept.iter().copied().chain(proposed.iter().take(index));
+        if let Some(conflict) = address_conflict(world, object, others)
+            .or_else(|| service_conflicts(world, [object]).into_values().next())
+        {
+            return Some(format!("EgressGateway {}: {conflict}", object.metadata.name));
+        }
+    }
+    None
+}
+
+/// Describes each address that one of the objects shares with a Service, by the object's name.
+fn service_conflicts<'a>(
+    world: &World,
+    objects: impl IntoIterator<Item = &'a EgressGateway>,
+) -> BTreeMap<&'a Name, String> {
+    let mut owners = BTreeMap::new();
+    for object in objects {
+        owners.extend(object.spec.addresses.iter().map(|address| (*address, &object.metadata.name)));
+    }
+    let mut conflicts = BTreeMap::new();
+    if owners.is_empty() {
+        return conflicts;
+    }
+    for service in world.services.proxy().catalog().services() {
+        for address in service.addresses() {
+            if let Some(name) = owners.get(&address) {
+                let reason = format!(
+                    "the address {address} belongs to Service {}; choose an unused address",
+                    service.name
+                );
+                conflicts.insert(*name, reason);
+            }
+        }
+    }
+    conflicts
+}
+
+/// Returns a warning for each gateway whose address a Service has. The gateway keeps working, because whoever may create a
+/// Service must not be able to stop it.
+pub fn gateways_with_service_addresses(world: &World) -> Vec<Condition> {
+    let conflicts = service_conflicts(world, world.objects.all()).into_iter();
+    conflicts.map(|(name, reason)| Condition::GatewayWarning { gateway: name.clone(), reason }).collect()
+}
+
+/// Returns true if the agent of another node obeys EgressGateways.
+fn obeys(world: &World, node: NodeId) -> bool {
+    world.peers.get(&node).is_some_and(|node| node.supports(Feature::EgressGateways))
+}
+
+/// Returns the gateway that applies to each selected pod of the cluster.
+fn selected_pods(world: &World) -> BTreeMap<&PodName, &Gateway> {
+    let mut pods = BTreeMap::new();
+    if !world.gateways.is_active() {
+        return pods;
+    }
+    for endpoint in world.workloads.remote_endpoints(&world.networks, &world.ipam) {
+        if !obeys(world, endpoint.node) {
+            continue;
+        }
+        let gateway =
+            selection::of_remote(world, &endpoint).and_then(|index| world.gateways.all().get(index));
+        pods.extend(gateway.map(|gateway| (endpoint.pod, gateway)));
+    }
+    for endpoint in world.workloads.in_service() {
+        pods.extend(world.gateways.of_interface(&endpoint.key).map(|gateway| (&endpoint.pod, gateway)));
+    }
+    pods
+}
+
+fn node(world: &World, id: NodeId) -> Option<Node> {
+    if id == world.local.id() { world.local.node() } else { world.peers.get(&id).cloned() }
+}
+
+/// Returns the source addresses that servers may see.
+fn possible_sources(world: &World, gateway: &Gateway) -> BTreeSet<IpAddr> {
+    let mut sources = BTreeSet::from_iter(gateway.spec.addresses.iter().copied());
+    for node in gateway.candidates.iter().filter_map(|id| node(world, *id)) {
+        sources.extend(Family::ALL.into_iter().filter_map(|family| gateway.source_on(&node, family)));
+    }
+    sources
+}
+
+/// Returns the rows of `tartan get egressgateways`.
+pub fn report_gateways(world: &World) -> Vec<GatewayRow> {
+    let pods = selected_pods(world);
+    let row = |gateway: &Gateway| GatewayRow {
+        name: gateway.name.clone(),
+        active: world
+            .gateways
+            .active(gateway)
+            .and_then(|node| addresses::node_name(world, node))
+            .map(ToString::to_string),
+        sources: possible_sources(world, gateway).into_iter().collect(),
+        pods: pods.values().filter(|other| other.name == gateway.name).count() as u64,
+    };
+    world.gateways.all().iter().map(row).collect()
+}
+
+/// Describes the pods whose source address or selected destinations differ between two states of the cluster.
+pub fn source_changes(before: &World, after: &World) -> Vec<String> {
+    let [old, new] = [before, after].map(|world| {
+        let texts: BTreeMap<&Name, String> =
+            world.gateways.all().iter().map(|it| (&it.name, describe(world, it))).collect();
+        let pods = selected_pods(world).into_iter();
+        pods.filter_map(|(pod, gateway)| Some((pod, texts.get(&gateway.name)?.clone())))
+            .collect::<BTreeMap<_, _>>()
+    });
+    let mut changes: BTreeMap<[Option<&String>; 2], BTreeSet<&PodName>> = BTreeMap::new();
+    for pod in old.keys().chain(new.keys()) {
+        if old.get(pod) != new.get(pod) {
+            changes.entry([old.get(pod), new.get(pod)]).or_default().insert(pod);
+        }
+    }
+    let line = |(texts, pods): ([Option<&String>; 2], BTreeSet<&PodName>)| {
+        let [old, new] = texts.map(|text| text.map_or("no gateway", String::as_str));
+        format!("source of {}: {old} -> {new}", Names::first(20, pods.iter()))
+    };
+    changes.into_iter().map(line).collect()
+}
+
+fn describe(world: &World, gateway: &Gateway) -> String {
+    let sources = possible_sources(world, gateway);
+    let mut text =
+        if gateway.fault.is_some() { "dropped".into() } else { Names::first(64, sources.iter()).to_string() };
+    if !gateway.spec.destinations.is_empty() {
+        text += &format!(" to {}", Names::first(gateway.destinations.len(), gateway.destinations.iter()));
+    }
+    format!("{text} (EgressGateway {})", gateway.name)
+}
+
+/// How a connection leaves through an egress gateway.
+pub(crate) struct Departure<'a> {
+    pub(crate) gateway: &'a Name,
+    /// The active node and the address that the server sees, or the reason why the connection is dropped.
+    pub(crate) outcome: Result<(NodeId, IpAddr), String>,
+}
+
+/// Returns how a connection leaves the cluster, if a gateway selects it.
+pub(crate) fn departure(world: &World, client: IpAddr, server: IpAddr) -> Option<Departure<'_>> {
+    if !world.gateways.is_active() || tartan_dataplane::egress::is_exempt(world.gateways.pools(), server) {
+        return None;
+    }
+    let local = world.workloads.with_address(client);
+    let gateway = match local {
+        Some(endpoint) => world.gateways.of_interface(&endpoint.key)?,
+        None => gateway_of_remote(world, client)?,
+    };
+    if !gateway.destinations.iter().any(|range| range.contains(server))
+        || addresses::is_node_address(world, server)
+    {
+        return None;
+    }
+    Some(Departure {
+        gateway: &gateway.name,
+        outcome: outcome(world, gateway, Family::of(client), local.is_some()),
+    })
+}
+
+fn gateway_of_remote(world: &World, address: IpAddr) -> Option<&Gateway> {
+    let node = addresses::node_of(world, address).filter(|node| obeys(world, *node))?;
+    let (key, _) = world.workloads.published_by(&node).find(|(_, it)| it.addresses.contains(&address))?;
+    let endpoint = world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam)?;
+    world.gateways.all().get(selection::of_remote(world, &endpoint)?)
+}
+
+fn outcome(
+    world: &World,
+    gateway: &Gateway,
+    family: Family,
+    is_local: bool,
+) -> Result<(NodeId, IpAddr), String> {
+    if let Some(fault) = &gateway.fault {
+        return Err(fault.clone());
+    }
+    let active = world.gateways.active(gateway).and_then(|id| node(world, id));
+    let active = active.ok_or_else(|| vacancy(world, gateway))?;
+    let source = gateway.source_on(&active, family).ok_or_else(|| format!("it has no {family} address"))?;
+    if is_local
+        && let Some(obstacle) = world.gateways.steering().obstacles.get(&(gateway.name.clone(), family))
+    {
+        return Err(obstacle.clone());
+    }
+    if active.id == world.local.id() && gateway.source(family).is_none() {
+        return Err(format!("another host may have the address {source}"));
+    }
+    Ok((active.id, source))
+}

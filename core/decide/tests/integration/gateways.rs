@@ -1,0 +1,85 @@
+//! Properties of the state that is derived for egress gateways.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use tartan_decide::{Decision, GatewayUpdate, Update};
+use tartan_model::{KNOWN_KINDS, Node};
+use tartan_objects::object::{ObjectKey, ObjectKind, parse};
+
+use crate::generators::{block, endpoint_updates, id, name, node, update_sequence, world};
+
+const NAMES: [&str; 2] = ["a", "b"];
+const SPECS: [&str; 4] = [
+    "",
+    "selector: app == 'a1', destinations: [198.51.100.0/24]",
+    "namespaceSelector: app == 'a0', addresses: [172.30.200.1, 'fd00:30::200:1']",
+    "nodeSelector: kubernetes.io/hostname != 'n1', addresses: [203.0.113.7]",
+];
+
+fn object(name: &str, spec: Option<&str>) -> Update {
+    let parsed = spec.map(|spec| {
+        let text = format!(
+            "{{apiVersion: tartan.dev/v1alpha1, kind: EgressGateway, metadata: {{name: {name}}}, spec: {{{spec}}}}}"
+        );
+        Arc::new(parse("test", &text).unwrap().remove(0))
+    });
+    Update::Object(ObjectKey::new(ObjectKind::EgressGateway, name).unwrap(), parsed)
+}
+
+fn gateway_updates() -> impl Strategy<Value = Update> {
+    let objects = (0..NAMES.len(), prop::option::weighted(0.85, 0..SPECS.len()));
+    let elected = prop::collection::btree_map(0..NAMES.len(), 1u8..5, 0..3).prop_map(|elected| {
+        let by_name = elected.into_iter().map(|(name, node)| (NAMES[name].parse().unwrap(), id(node)));
+        Update::Gateways(GatewayUpdate::Elected(by_name.collect()))
+    });
+    let blocks = (2u8..5, 0u8..3)
+        .prop_map(|(owner, number)| Update::Block(name(0), block(0, 4, number), Some(id(owner))));
+    prop_oneof![
+        objects.prop_map(|(name, spec)| object(NAMES[name], spec.map(|index| SPECS[index]))),
+        elected,
+        any::<bool>().prop_map(|is_loaded| Update::Gateways(GatewayUpdate::Loaded(is_loaded))),
+        (2u8..5).prop_map(|n| Update::Node(id(n), Some(Node { knows: KNOWN_KINDS, ..node(n, &[4, 6]) }))),
+        blocks,
+        endpoint_updates(),
+    ]
+}
+
+/// Generates the usual updates, each followed by up to two that concern gateways.
+fn sequence() -> impl Strategy<Value = Vec<Update>> {
+    let extras = prop::collection::vec(prop::collection::vec(gateway_updates(), 0..3), 40);
+    (update_sequence(30), extras).prop_map(|(usual, extras)| {
+        let mut all = Vec::new();
+        for (update, extra) in usual.into_iter().zip(extras) {
+            all.push(update);
+            all.extend(extra);
+        }
+        all
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
+
+    #[test]
+    fn deciding_dirty_scopes_equals_recomputing_everything(updates in sequence(), size in 1usize..4) {
+        let mut world = world();
+        let mut cached: BTreeMap<_, _> = world.scopes().into_iter().map(|it| (it.clone(), world.decide(&it))).collect();
+        for batch in updates.chunks(size) {
+            let mut dirty = Vec::new();
+            for update in batch {
+                dirty.extend(world.apply(update.clone()).unwrap_or_default().dirty);
+            }
+            dirty.extend(world.finish_batch().dirty);
+            cached.extend(dirty.into_iter().map(|scope| (scope.clone(), world.decide(&scope))));
+            let mut recomputed = world.clone();
+            recomputed.gateways.mark_all_stale();
+            recomputed.finish_batch();
+            for scope in recomputed.scopes().iter().chain(cached.keys()) {
+                let decision: Decision = cached.get(scope).cloned().unwrap_or_default();
+                prop_assert_eq!(decision, recomputed.decide(scope), "{:?} after {:?}", scope, batch);
+            }
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! Egress gateways, with real agents and packets.
+
+mod debian;
+mod failover;
+mod faults;
+mod reports;
+mod testbed;

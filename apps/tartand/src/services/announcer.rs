@@ -119,7 +119,7 @@ impl Announcer {
                 Ok(thread) => self.thread = Some(thread),
                 Err(error) => {
                     self.results.failures =
-                        vec![format!("cannot answer for LoadBalancer addresses: {error:#}")]
+                        vec![format!("cannot answer for LoadBalancer or egress addresses: {error:#}")]
                 }
             }
         }

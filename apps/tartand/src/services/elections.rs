@@ -1,4 +1,4 @@
-//! Runs the elections for LoadBalancer addresses in a thread, so that a busy event loop does not delay a failover.
+//! Runs the elections for LoadBalancer or egress addresses in a thread, so that a busy event loop does not delay a failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -138,7 +138,7 @@ impl Elections {
             self.links.retain(|name, _| names.contains(name));
             for name in names {
                 let outcome = self.update_link(name, inputs, now);
-                self.record("cannot answer for LoadBalancer addresses", outcome);
+                self.record("cannot answer for LoadBalancer or egress addresses", outcome);
             }
         }
         let mut held = BTreeSet::new();
@@ -161,7 +161,7 @@ impl Elections {
         if must_write {
             let outcome = self.proxy.allow_evictions(&self.held);
             self.record(
-                "if this agent stops, the node keeps answering for LoadBalancer addresses that have moved",
+                "if this agent stops, the node keeps answering for LoadBalancer or egress addresses that have moved",
                 outcome,
             );
         }
@@ -202,8 +202,9 @@ impl Elections {
             ballots.insert(*address, ballot);
         }
         for obstacle in obstacles.into_values().flatten() {
-            self.failures
-                .push(format!("cannot answer for LoadBalancer addresses on {name}, because {obstacle}"));
+            self.failures.push(format!(
+                "cannot answer for LoadBalancer or egress addresses on {name}, because {obstacle}"
+            ));
         }
         link.election.set_cluster(inputs.cluster.clone());
         link.election.set_ballots(ballots, &inherited, now);
@@ -213,13 +214,13 @@ impl Elections {
 
     fn set_held(&mut self, held: BTreeSet<(u32, IpAddr)>) {
         for (_, address) in held.difference(&self.held) {
-            info!("this node answers for the LoadBalancer address {address}");
+            info!("this node answers for the address {address}");
         }
         for (_, address) in self.held.difference(&held) {
-            info!("this node no longer answers for the LoadBalancer address {address}");
+            info!("this node no longer answers for the address {address}");
         }
         let outcome = self.proxy.set(&held);
-        self.record("cannot answer for LoadBalancer addresses", outcome);
+        self.record("cannot answer for LoadBalancer or egress addresses", outcome);
         self.held = held;
     }
 

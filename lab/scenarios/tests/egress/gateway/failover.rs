@@ -58,8 +58,7 @@ fn a_floating_address_moves_with_weave() {
 
 /// Also checks that no datagram is readable on the link of `n3`, which is never the gateway.
 fn fail_over_encrypted(options: &str) {
-    let testbed =
-        Testbed::with_pods(&format!("{options} --set authentication=nodeKeys --set encryption=required"));
+    let testbed = Testbed::with_pods(&format!("{options} --set encryption=required"));
     let [_, pay3, _] = testbed.pods();
     testbed.set_gateway(&CANDIDATES, &FLOATING);
     testbed.assert_unreadable(&pay3, || fail_over(&testbed, &FLOATING));
@@ -67,7 +66,7 @@ fn fail_over_encrypted(options: &str) {
 
 #[test]
 fn a_floating_address_moves_on_the_encrypted_sleeve() {
-    fail_over_encrypted("--preset flannel --set paths=[sleeve]");
+    fail_over_encrypted("--preset flannel --set paths=[sleeve] --set authentication=nodeKeys");
 }
 
 #[test]

@@ -59,10 +59,12 @@ impl Player {
                 lab.verb(node, &["apply", "-f", &file.display().to_string()]).ok();
             }
             "reboot" => {
-                // The lab waits until the rebooted node reaches all others.
+                // The lab waits until the rebooted node reaches all others, and has no pod without a network namespace.
                 self.heal();
+                for sender in self.senders.extract_if(.., |sender| sender.node == node) {
+                    sender.container.del();
+                }
                 self.testbed.lab.lab(&["node", "reboot", node]).ok();
-                self.senders.retain(|sender| sender.node != node);
                 self.start_pod(node);
             }
             // This fails without effect if the fault exists already.

@@ -12,7 +12,7 @@ use tartan_objects::network::Network;
 use crate::ipam::request::has_pool;
 use crate::networks::egress::without;
 use crate::policy::endpoints::EndpointId;
-use crate::{Condition, Refused, World, gateways};
+use crate::{Condition, Refused, World};
 
 /// The ClusterNetwork behind the Docker network `tartan`.
 const DOCKER_NETWORK: &str = "default";
@@ -47,7 +47,7 @@ pub fn docker_subnets(world: &World) -> Vec<Cidr> {
 /// Returns true if an interface is blocked because the labels that policies or egress gateways need have not been reported yet.
 pub fn awaits_labels(world: &World, endpoint: &Endpoint) -> bool {
     endpoint.container.as_ref().is_some_and(|container| container.awaits_labels)
-        && (world.networks.has_policy(&endpoint.network) || gateways::exist(world))
+        && (world.networks.has_policy(&endpoint.network) || world.objects.has_gateways())
 }
 
 pub(crate) fn has_foreign_network(endpoint: &Endpoint) -> bool {

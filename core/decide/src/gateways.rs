@@ -13,7 +13,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_model::{AttachmentKey, Cidr, Name, NodeId};
-use tartan_objects::object::ObjectKind;
 
 use crate::maps::{assign, put};
 use crate::{Effects, Scope, ServiceUpdate, Update, World};
@@ -170,15 +169,10 @@ impl Gateways {
     }
 }
 
-/// Returns true if an EgressGateway exists, so that a pod's labels must be known before it sends anything.
-pub(crate) fn exist(world: &World) -> bool {
-    world.objects.count(ObjectKind::EgressGateway) > 0
-}
-
 /// Ends a batch of updates, and returns the scopes that it has made dirty.
 pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     let was_active = world.gateways.is_active();
-    if !was_active && (!exist(world) || !world.local.is_ready()) {
+    if !was_active && (!world.objects.has_gateways() || !world.local.is_ready()) {
         world.gateways.mark_all_stale();
         return BTreeSet::new();
     }

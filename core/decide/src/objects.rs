@@ -45,6 +45,11 @@ impl Objects {
         self.by_kind.get(&kind).map_or(0, BTreeMap::len)
     }
 
+    /// Returns true if an EgressGateway exists, so that a pod's labels must be known before it sends anything.
+    pub(crate) fn has_gateways(&self) -> bool {
+        self.count(ObjectKind::EgressGateway) > 0
+    }
+
     pub(crate) fn bgp_configuration(&self, name: &str) -> Option<&BgpConfigurationSpec> {
         self.named::<BgpConfiguration>(name).map(|configuration| &configuration.spec)
     }

@@ -71,7 +71,7 @@ pub use forecast::{
 pub use forwarding::direct_uplink;
 pub use gateways::{
     GatewayElection, GatewayFitness, gateway_addresses, gateway_conflict, gateway_election,
-    gateways_with_service_addresses, needs_bgp_for_gateways, report_gateways, source_changes,
+    gateways_with_service_addresses, needs_bgp_for_gateways, report_gateways, source_changes, split_gateway,
     vacant_gateways,
 };
 pub use proxy::{answer_proxy, has_request_rules, pods_needing_proxy, proxied_pods};

@@ -20,6 +20,7 @@ struct Shared {
     /// New inputs, which the thread takes.
     inputs: Option<GatewayElection>,
     elected: BTreeMap<Name, NodeId>,
+    conflicts: BTreeMap<Name, Vec<NodeId>>,
     must_stop: bool,
 }
 
@@ -49,8 +50,12 @@ impl ElectionThread {
             start,
         };
         voter.set_addresses(inputs.addresses);
-        let shared =
-            Arc::new(Mutex::new(Shared { inputs: None, elected: previous.clone(), must_stop: false }));
+        let shared = Arc::new(Mutex::new(Shared {
+            inputs: None,
+            elected: previous.clone(),
+            conflicts: BTreeMap::new(),
+            must_stop: false,
+        }));
         let for_thread = shared.clone();
         let handle =
             thread::Builder::new().name("gateways".into()).spawn(move || voter.run(&for_thread, &signal))?;
@@ -63,6 +68,11 @@ impl ElectionThread {
 
     pub(super) fn elected(&self) -> BTreeMap<Name, NodeId> {
         lock(&self.shared).elected.clone()
+    }
+
+    /// Returns the active nodes of each gateway that has several.
+    pub(super) fn conflicts(&self) -> BTreeMap<Name, Vec<NodeId>> {
+        lock(&self.shared).conflicts.clone()
     }
 }
 
@@ -99,6 +109,7 @@ impl Voter {
                 shared.elected = self.election.elected().clone();
                 signal.write(1).ok();
             }
+            shared.conflicts = self.election.lasting_conflicts(self.start.elapsed());
             let inputs = shared.inputs.take();
             drop(shared);
             if let Some(inputs) = inputs {

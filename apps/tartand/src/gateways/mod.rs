@@ -192,6 +192,9 @@ impl Monitored for Gateways {
                 out.push(Report::of(&condition));
             }
         }
+        for (name, nodes) in self.thread.iter().flat_map(ElectionThread::conflicts) {
+            out.push(Report::of(&query::split_gateway(context.world, name, &nodes)));
+        }
         for condition in query::gateways_with_service_addresses(context.world) {
             out.push(Report::of(&condition));
         }

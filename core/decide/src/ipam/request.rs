@@ -284,7 +284,7 @@ fn are_objects_reported(
     AddressRequest { pod, uid, .. }: &AddressRequest,
 ) -> bool {
     let has_pod = world.workloads.local_pod(pod, uid.as_deref()).is_some();
-    let is_reported = match world.networks.has_ip_pools(&network.name) || crate::gateways::exist(world) {
+    let is_reported = match world.networks.has_ip_pools(&network.name) || world.objects.has_gateways() {
         true => has_pod && world.workloads.namespace(&pod.namespace).is_some(),
         false => has_pod || !network.policy,
     };

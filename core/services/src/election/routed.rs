@@ -20,6 +20,8 @@ const QUESTION: &[u8] = b"tartan\x01?";
 const FOLLOWERS_PER_BEACON: usize = 16;
 /// How long a restarted holder loses conflicts, because a successor may have taken over while it was stopped.
 const RESTART_DOUBT: Duration = Duration::from_millis(2500);
+/// How long a conflict must last before it is reported. Holders that hear each other resolve it sooner.
+const CONFLICT_DELAY: Duration = Duration::from_secs(3);
 /// A key that no seat has.
 const NO_SEAT: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
@@ -71,6 +73,8 @@ pub struct RoutedElection {
     inputs: Seats,
     limit: RateLimit,
     elected: BTreeMap<Name, NodeId>,
+    /// The seats that have several holders, each with the start of the conflict.
+    conflicts: BTreeMap<Name, (Duration, Vec<NodeId>)>,
     /// The keys that this node held when it last sent beacons to all followers.
     published: BTreeSet<IpAddr>,
     /// The position in [`Seats::peers`] of the next follower.
@@ -94,6 +98,7 @@ impl RoutedElection {
             inputs,
             limit: RateLimit::new(None),
             elected: previous.clone(),
+            conflicts: BTreeMap::new(),
             published: BTreeSet::new(),
             next_follower: 0,
             heard_at: previous.values().map(|node| (*node, now)).collect(),
@@ -127,6 +132,12 @@ impl RoutedElection {
         &self.elected
     }
 
+    /// Returns the holders of each seat that has had several for too long, because they cannot reach each other.
+    pub fn lasting_conflicts(&self, now: Duration) -> BTreeMap<Name, Vec<NodeId>> {
+        let lasting = self.conflicts.iter().filter(|(_, (since, _))| now >= *since + CONFLICT_DELAY);
+        lasting.map(|(name, (_, nodes))| (name.clone(), nodes.clone())).collect()
+    }
+
     /// Handles the payload of an echo request from another node.
     pub fn receive_request(&mut self, from: NodeId, payload: &[u8], now: Duration) {
         if !payload.starts_with(QUESTION)
@@ -152,7 +163,7 @@ impl RoutedElection {
         let messages = self.election.poll(true, &mut self.limit, now);
         let holders: BTreeMap<IpAddr, Vec<Holder>> =
             self.election.outcomes(now).map(|(key, outcome)| (key, outcome.holders)).collect();
-        self.update_elected(&holders);
+        self.update_elected(&holders, now);
         let held = self.election.held();
         let has_news = held != self.published;
         self.published = held;
@@ -172,8 +183,9 @@ impl RoutedElection {
     }
 
     /// Chooses one holder for each seat. During a conflict, followers stay with the holder that they had.
-    fn update_elected(&mut self, holders: &BTreeMap<IpAddr, Vec<Holder>>) {
+    fn update_elected(&mut self, holders: &BTreeMap<IpAddr, Vec<Holder>>, now: Duration) {
         let mut elected = BTreeMap::new();
+        let mut conflicts = BTreeMap::new();
         for name in self.inputs.seats.keys() {
             let mut nodes = Vec::new();
             for holder in holders.get(&Seat::key(name)).into_iter().flatten() {
@@ -185,8 +197,13 @@ impl RoutedElection {
             if let Some(node) = preferred.into_iter().flatten().find(|node| nodes.contains(node)) {
                 elected.insert(name.clone(), *node);
             }
+            if nodes.len() > 1 {
+                let since = self.conflicts.get(name).map_or(now, |(since, _)| *since);
+                conflicts.insert(name.clone(), (since, nodes));
+            }
         }
         self.elected = elected;
+        self.conflicts = conflicts;
     }
 
     fn receivers(&mut self, has_news: bool) -> BTreeSet<NodeId> {

@@ -18,6 +18,8 @@ struct Net {
     nodes: Vec<Node>,
     candidates: Vec<usize>,
     max_absence: Option<Duration>,
+    /// The nodes that cannot reach each other.
+    partitioned: Vec<usize>,
     revision: u32,
     now: Duration,
     requests: usize,
@@ -40,6 +42,7 @@ impl Net {
             nodes,
             candidates: vec![0, 1, 2],
             max_absence,
+            partitioned: Vec::new(),
             revision: 0,
             now: Duration::ZERO,
             requests: 0,
@@ -90,7 +93,8 @@ impl Net {
         self.requests += requests.len();
         for (to, payload) in requests {
             let to = usize::from(to.bytes()[0]) - 1;
-            if !self.nodes[from].is_connected || !self.nodes[to].is_connected {
+            let is_partitioned = self.partitioned.contains(&from) && self.partitioned.contains(&to);
+            if is_partitioned || !self.nodes[from].is_connected || !self.nodes[to].is_connected {
                 continue;
             }
             if let Some(agent) = &mut self.nodes[to].agent {
@@ -136,6 +140,20 @@ fn all_nodes_learn_a_disconnected_holders_successor_which_then_stays() {
         net.run(3.0);
         net.assert_stays(successor, 20);
     }
+}
+
+#[test]
+fn a_follower_reports_holders_that_cannot_reach_each_other() {
+    let conflicts = |net: &Net| net.nodes[3].agent.as_ref().unwrap().lasting_conflicts(net.now);
+    let (mut net, holder) = Net::settled(4, None);
+    net.partitioned = vec![0, 1, 2];
+    net.run(2.0);
+    assert_eq!(conflicts(&net), BTreeMap::new());
+    net.run(8.0);
+    assert!(conflicts(&net)[&name()].contains(&id(holder)));
+    net.partitioned.clear();
+    net.run(3.0);
+    assert_eq!(conflicts(&net), BTreeMap::new());
 }
 
 #[test]

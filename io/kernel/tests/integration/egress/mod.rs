@@ -57,7 +57,7 @@ fn no_single_missing_row_lets_a_packet_leave_with_another_source() {
 fn an_egress_address_reaches_only_its_own_destinations() {
     let mut net = Topology::new(PATHS[0]);
     for at in FAMILIES {
-        let listed = tartan_dataplane::egress::destinations_of(ip(at.egress), &[Cidr::host(ip(at.server))]);
+        let listed = egress::destinations_of(ip(at.egress), &[tartan_model::Cidr::host(ip(at.server))]);
         let mut rows = net.gateway_rows();
         rows.retain(|row| !listed.contains(row));
         net.gateway.install(&rows);

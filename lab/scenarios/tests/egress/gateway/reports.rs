@@ -77,3 +77,18 @@ fn commands_agree_with_packets_from_creation_to_deletion() {
     lab.wait_until_healthy(&NODES);
     assert_no_traces(&testbed);
 }
+
+#[test]
+fn a_partition_between_the_candidates_is_reported() {
+    let testbed = Testbed::with_pods("--preset canal");
+    let lab = &testbed.lab;
+    testbed.set_gateway(&["n1", "n2"], &FLOATING);
+    testbed.active();
+    lab.lab(&["fault", "add", "partition", "n1", "n2"]).ok();
+    wait_until("the third node reports both active nodes", TIMEOUT, || {
+        lab.verb("n3", &["status"]).stdout.contains("several active nodes (n1, n2)")
+    });
+    lab.lab(&["fault", "clear"]).ok();
+    testbed.wait_for_sources(&testbed.pods()[1], FLOATING);
+    lab.wait_until_healthy(&NODES);
+}

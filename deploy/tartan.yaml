@@ -77,6 +77,9 @@ rules:
   resources: [clusternetworks]
   verbs: [create, get, list, watch]
 - apiGroups: [tartan.dev]
+  resources: [egressgateways]
+  verbs: [get, list, watch]
+- apiGroups: [tartan.dev]
   resources: [nodestates, nodeendpoints, addressblocks]
   verbs: [create, delete, get, list, patch, watch]
 - apiGroups: [tartan.dev]
@@ -838,6 +841,54 @@ spec:
                     message: {type: string, description: The details.}
                     observedGeneration: {type: integer, format: int64, description: The generation that the condition refers to.}
                     lastTransitionTime: {type: string, format: date-time, description: When the status last changed.}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: egressgateways.tartan.dev
+spec:
+  group: tartan.dev
+  scope: Cluster
+  names: {kind: EgressGateway, plural: egressgateways}
+  versions:
+  - name: v1alpha1
+    served: true
+    storage: true
+    additionalPrinterColumns:
+    - {name: Selector, type: string, jsonPath: .spec.selector}
+    - {name: Nodes, type: string, jsonPath: .spec.nodeSelector}
+    - {name: Addresses, type: string, jsonPath: .spec.addresses}
+    - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
+    schema:
+      openAPIV3Schema:
+        type: object
+        description: Sends the connections of selected pods out of the cluster through one node, with a fixed source address.
+        properties:
+          spec:
+            description: The pods, the destinations, the nodes and the addresses.
+            type: object
+            properties:
+              namespaceSelector: {type: string, description: Selects the pods' namespaces. The default is all.}
+              selector: {type: string, description: Selects the pods. The default is all.}
+              destinations:
+                description: The selected address ranges. The default is everything outside the cluster.
+                type: array
+                maxItems: 256
+                items:
+                  type: string
+                  anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]
+              nodeSelector: {type: string, description: Selects the nodes that may be the gateway. The default is all.}
+              addresses:
+                description: The source addresses, at most one in each family. The default is the active node's own.
+                type: array
+                maxItems: 2
+                x-kubernetes-validations:
+                - message: write at most one address in each family
+                  rule: size(self) < 2 || self[0].contains(':') != self[1].contains(':')
+                items:
+                  type: string
+                  maxLength: 45
+                  anyOf: [{format: ipv4}, {format: ipv6}]
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

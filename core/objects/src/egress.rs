@@ -117,7 +117,7 @@ mod tests {
         let many: Vec<String> =
             (0..=256).map(|number| format!("10.{}.{}.1", number / 256, number % 256)).collect();
         for (spec, expected) in [
-            ("addresses: [192.0.2.9, 192.0.2.10]", "several IPv4 addresses"),
+            ("addresses: [192.0.2.9, 192.0.2.10]", "several ipv4 addresses"),
             ("addresses: [127.0.0.1]", "cannot be a source"),
             ("addresses: ['fe80::1']", "cannot be a source"),
             ("addresses: ['::ffff:192.0.2.9']", "cannot be a source"),

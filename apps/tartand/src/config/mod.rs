@@ -130,7 +130,7 @@ struct Flags {
     /// The ranges that the `externalIPs` of Services must be in (docs/guides/services.md#external-ips) [default: any address]
     #[arg(long, env = "TARTAN_EXTERNAL_IP_RANGES", value_name = "CIDR[,…]", value_delimiter = ',')]
     external_ip_ranges: Option<Vec<Cidr>>,
-    /// Maximum number of ARP frames, and of NDP frames, that the agent sends for LoadBalancer addresses in a second
+    /// Maximum number of ARP frames, and of NDP frames, that the agent sends for LoadBalancer and egress addresses in a second
     /// (docs/guides/load-balancers.md#switches) [default: `200`]
     #[arg(long, env = "TARTAN_ARP_RATE_LIMIT", value_name = "NUMBER")]
     arp_rate_limit: Option<NonZeroU16>,

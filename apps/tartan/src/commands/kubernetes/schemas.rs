@@ -228,7 +228,7 @@ fn definitions_are_structural_and_describe_every_field() {
         }
     }
     let schemas = schemas();
-    assert_eq!(schemas.len(), 23);
+    assert_eq!(schemas.len(), 24);
     for (name, schema) in schemas {
         check(&schema, &name);
     }

@@ -63,8 +63,10 @@ const STATE: [&str; 32] = [
 /// The agent's databases: the records of its pods, and its copy of the mesh's state.
 const RECORDS: [&str; 2] = ["records.db", "mesh.db"];
 /// Files in the agent's run directory, other than sockets.
-const RUN: [&str; 12] = [
+const RUN: [&str; 14] = [
     "backup",
+    "gateways.json",
+    "gateways.json.new",
     "mesh",
     "mesh.new",
     "unsaved",

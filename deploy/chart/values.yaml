@@ -36,7 +36,7 @@ admissionPolicy:
 # Whether agents may assign the addresses of LoadBalancer Services. The installer also allows it if an IPPool has such addresses.
 loadBalancers: false
 
-# Maximum number of ARP frames that an agent sends for LoadBalancer addresses in a second. By default, 200.
+# Maximum number of ARP frames that an agent sends for LoadBalancer and egress addresses in a second. By default, 200.
 arpRateLimit:
 
 # Outside a Helm release: the seconds after which Kubernetes deletes the finished installer Job, or -1 to keep it.

@@ -36,12 +36,12 @@ fn add_outside_service(cluster: &Shared) -> Vec<IpAddr> {
             &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string(),
         )
         .unwrap();
-    for family in Family::ALL {
+    for (family, address_type) in [(Family::Ipv4, "IPv4"), (Family::Ipv6, "IPv6")] {
         let labels = json!({"kubernetes.io/service-name": "bank"});
         let slice = json!({
             "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
-            "metadata": {"name": family.to_string().to_lowercase(), "namespace": "pay", "labels": labels},
-            "addressType": family.to_string(), "endpoints": [{"addresses": [outside(family)]}], "ports": ports,
+            "metadata": {"name": family.to_string(), "namespace": "pay", "labels": labels},
+            "addressType": address_type, "endpoints": [{"addresses": [outside(family)]}], "ports": ports,
         });
         cluster.apply(&slice.to_string()).unwrap();
     }

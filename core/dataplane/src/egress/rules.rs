@@ -7,10 +7,12 @@ use super::{
 };
 use crate::nftables::CtDirection::{Original, Reply};
 use crate::nftables::Field::{CtDestination, CtSource, Destination, HopLimit, NextHop, Source};
-use crate::nftables::Statement::{InDirection, IsDnat, Mark, Marked, SetHopLimit, TranslateSource, Unmark};
+use crate::nftables::Statement::{
+    InDirection, InState, IsDnat, Mark, Marked, SetHopLimit, TranslateSource, Unmark,
+};
 use crate::nftables::{
-    ACCEPT, Chain, DEVICES, DROP, Field, Hook, ICMP, ICMPV6, RETURN, Rule, Statement, Table, goto, is,
-    is_family, jump,
+    ACCEPT, Chain, CtState, DEVICES, DROP, Field, Hook, ICMP, ICMPV6, RETURN, Rule, Statement, Table, goto,
+    is, is_family, jump,
 };
 use crate::reserved::mark::EGRESS;
 use crate::reserved::priority;
@@ -38,7 +40,7 @@ pub fn table() -> Table {
         Chain::new("to_pod", for_both(to_pod)),
         Chain::new("check", for_both(check)),
         Chain::filter("arriving", Hook::Prerouting, priority::EGRESS_STEERING, for_both(arriving)),
-        Chain::filter("leaving", Hook::Postrouting, priority::EGRESS_BEFORE_NAT, for_both(leaving)),
+        Chain::filter("leaving", Hook::Postrouting, priority::EGRESS_BEFORE_NAT, leaving()),
         Chain::nat("translate", Hook::Postrouting, priority::EGRESS_SOURCE_NAT, for_both(translate)),
         // A tunnel's outer packet would inherit the mark.
         Chain::filter(
@@ -121,12 +123,15 @@ fn last_hop(f: Family) -> Vec<Rule> {
 
 /// Runs before SNAT. Packets are classified again, because another program may have cleared the mark, and IPVS chooses a
 /// destination only after routing.
-fn leaving(f: Family) -> Vec<Rule> {
-    vec![
-        vec![FLOATING[f].contains([Destination(f)]), DROP],
-        vec![SELECTED[f].contains([Source(f)]), jump("classify")],
-        vec![SELECTED[f].contains([Destination(f)]), goto("to_pod")],
-    ]
+///
+/// Every packet of the node passes this chain, so most are accepted before the lookups that cannot concern them.
+fn leaving() -> Vec<Rule> {
+    let mut rules = for_both(|f| vec![vec![SELECTED[f].contains([Source(f)]), jump("classify")]]);
+    rules.push(vec![InState(&[CtState::Established]), Statement::IsNotSnat, ACCEPT]);
+    rules.extend(for_both(|f| vec![vec![FLOATING[f].contains([Destination(f)]), DROP]]));
+    rules.push(vec![InState(&[CtState::New]), ACCEPT]);
+    rules.extend(for_both(|f| vec![vec![SELECTED[f].contains([Destination(f)]), goto("to_pod")]]));
+    rules
 }
 
 /// Handles the packets that this node sends or forwards to a selected pod.

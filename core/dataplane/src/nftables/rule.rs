@@ -55,6 +55,8 @@ pub enum Statement {
     InDirection(CtDirection),
     /// Matches if the connection's destination is translated.
     IsDnat,
+    /// Matches if the packet belongs to a connection whose source is not translated.
+    IsNotSnat,
     /// Matches if the connection's first packet has been accepted.
     IsConfirmed,
     /// Matches the packets above this rate per second, which a [dynamic](super::Data::Dynamic) set measures for each key.
@@ -146,6 +148,7 @@ pub enum Verdict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CtState {
     Invalid,
+    Established,
     Related,
     New,
     Untracked,

@@ -270,6 +270,9 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
             vec![load_ct(NFT_CT_DIRECTION, None, 0), compare(NFT_CMP_EQ, &[ct_direction(*direction)])]
         }
         Statement::IsDnat => has_any(load_ct(NFT_CT_STATUS, None, 0), IPS_DST_NAT),
+        Statement::IsNotSnat => {
+            vec![load_ct(NFT_CT_STATUS, None, 0), bitwise(IPS_SRC_NAT, 0), compare(NFT_CMP_EQ, &[0; 4])]
+        }
         Statement::MarkConnection { mask, value } => {
             let set =
                 Attributes::default().number(NFTA_CT_KEY, NFT_CT_MARK).number(NFTA_CT_SREG, NFT_REG32_00);
@@ -392,6 +395,7 @@ const fn ct_direction(direction: CtDirection) -> u8 {
 const fn state_bit(state: CtState) -> u32 {
     match state {
         CtState::Invalid => NF_CT_STATE_INVALID_BIT,
+        CtState::Established => ct_state_bit(IP_CT_ESTABLISHED),
         CtState::Related => ct_state_bit(IP_CT_RELATED),
         CtState::New => ct_state_bit(IP_CT_NEW),
         CtState::Untracked => NF_CT_STATE_UNTRACKED_BIT,

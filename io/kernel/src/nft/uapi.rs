@@ -381,6 +381,7 @@ pub(crate) const XT_MAX_COMMENT_LEN: usize = 256;
 // --- linux/netfilter/nf_conntrack_common.h and linux/netfilter/nf_conntrack_tuple_common.h ---
 
 // enum ip_conntrack_info
+pub(crate) const IP_CT_ESTABLISHED: u32 = 0;
 pub(crate) const IP_CT_RELATED: u32 = 1;
 pub(crate) const IP_CT_NEW: u32 = 2;
 pub(crate) const IP_CT_IS_REPLY: u32 = 3;
@@ -390,6 +391,7 @@ pub(crate) const NF_CT_STATE_INVALID_BIT: u32 = 0x1;
 pub(crate) const NF_CT_STATE_UNTRACKED_BIT: u32 = 0x40;
 
 // enum ip_conntrack_status
+pub(crate) const IPS_SRC_NAT: u32 = 0x10;
 pub(crate) const IPS_DST_NAT: u32 = 0x20;
 
 // enum ip_conntrack_dir

@@ -66,12 +66,27 @@ fn measure_other_pods() {
             set.matches("172.30.201.").count() == SELECTED_PODS
         });
     }
+    measure_connections(&labs, "no selected pod");
+
+    for lab in &labs {
+        lab.lab(&["pod", "add", "steered", "--node", "n1", "-l", "app=steered"]).ok();
+    }
+    apply(&labs[2], &gateway("app == 'steered'", &["n2"], &["172.30.202.1"]).to_string());
+    wait_until("the node steers the pod", TIMEOUT, || {
+        labs[2].on_node("n1", &["ip", "rule"]).contains("8401:")
+    });
+    measure_connections(&labs, "a selected pod");
+}
+
+/// Measures the connections of a pod that is not selected. `neighbors` describes the other pods of its node.
+fn measure_connections(labs: &[Lab; 3], neighbors: &str) {
     for (server, ways) in [
         ("another node's pod", labs.each_ref().map(pods)),
         ("an outside host", labs.each_ref().map(to_outside)),
     ] {
         let [control, ratio] = ratios(&ways, Metric::Connect);
-        let what = format!("A pod that is not selected connects to {server}, relative to no gateways ↓");
+        let what =
+            format!("TCP handshake with {server}, from a node with {neighbors}, relative to no gateways ↓");
         figures::row(
             &what,
             &format!("{ratio:.3} (A/A control: {control:.3})"),
@@ -104,7 +119,7 @@ fn build_detour(lab: &Lab) {
 fn measure_throughput() {
     let labs = ["bench-manual", "bench-again", "bench-gateway"].map(up);
     labs[..2].iter().for_each(build_detour);
-    apply(&labs[2], &gateway("tartan.dev/name == 'p1'", &["n2"], &FLOATING).to_string());
+    apply(&labs[2], &gateway("tartan.dev/name == 'p1'", &["n2"], &FLOATING[..1]).to_string());
     let ways = labs.each_ref().map(to_outside);
     for way in &ways {
         serve_sources(&way.to, 80);
@@ -129,8 +144,8 @@ fn compare() {
     figures::table(
         "Egress gateways",
         &format!(
-            "Preset `canal`, IPv4, two nodes; medians of {ROUNDS} rounds. For the connections, {OBJECTS} gateways select \
-             {SELECTED_PODS} remote pods, and both nodes are candidates of all."
+            "Preset `canal`, IPv4, two nodes; medians of {ROUNDS} rounds. For the handshakes, {OBJECTS} gateways select \
+             {SELECTED_PODS} remote pods, both nodes are candidates of all, and the client is not selected."
         ),
     );
     measure_other_pods();

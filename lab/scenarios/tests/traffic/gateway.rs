@@ -59,6 +59,7 @@ fn measure_other_pods() {
         object.to_string()
     };
     apply(&labs[2], &(0..OBJECTS).map(object).collect::<Vec<_>>().join("\n---\n"));
+    apply(&labs[2], &gateway("app == 'steered'", &["n2"], &["172.30.202.1"]).to_string());
     labs.iter().for_each(add_crowd);
     for node in ["n1", "n2"] {
         wait_until("the candidate serves all pods", TIMEOUT, || {
@@ -71,7 +72,6 @@ fn measure_other_pods() {
     for lab in &labs {
         lab.lab(&["pod", "add", "steered", "--node", "n1", "-l", "app=steered"]).ok();
     }
-    apply(&labs[2], &gateway("app == 'steered'", &["n2"], &["172.30.202.1"]).to_string());
     wait_until("the node steers the pod", TIMEOUT, || {
         labs[2].on_node("n1", &["ip", "rule"]).contains("8401:")
     });

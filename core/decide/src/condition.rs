@@ -205,7 +205,7 @@ pub enum Condition {
     )]
     LackingServices { nodes: Names },
     /// The selected connections of this node's pods cannot leave through their egress gateway.
-    #[error("EgressGateway {gateway} drops its pods' connections: {reason}")]
+    #[error("EgressGateway {gateway} does not work for this node's pods: {reason}")]
     GatewayUnavailable { gateway: Name, reason: String },
     /// An egress gateway has a problem that does not affect this node's pods, or that may be intended.
     #[error("EgressGateway {gateway}: {reason}")]

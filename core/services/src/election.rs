@@ -9,6 +9,7 @@
 mod ballot;
 mod beacon;
 mod claim;
+mod conflicts;
 mod contest;
 mod hosts;
 mod rate;

@@ -161,8 +161,10 @@ noinline void learn(struct __sk_buff *skb, struct observation *observation, cons
 	struct flow *flow = &observation->flow;
 	const struct signature *before = &flow->signature, *after = &packet->signature;
 	struct place place;
-	// The cache repeats only forwarding, NAT and a change of the TTL. If a rule changes the DSCP, the flow is not cached.
-	if (packet->control || !flow->generation || before->dscp != after->dscp ||
+	// The cache must not skip further hops, such as a firewall in another namespace. Egress gateways set the TTL to 1 and back.
+	int is_one_hop = (__u8)(before->ttl - after->ttl) <= 1 || before->ttl == 1 || after->ttl == 1;
+	// The cache repeats only forwarding and NAT. If a rule changes anything else, such as the DSCP, the flow is not cached.
+	if (packet->control || !flow->generation || !is_one_hop || before->dscp != after->dscp ||
 	    before->tuple.protocol != after->tuple.protocol || before->tuple.is_ipv6 != after->tuple.is_ipv6 ||
 	    is_dns(&before->tuple) || is_dns(&after->tuple) || !locate(&before->tuple, &place))
 		return;

@@ -109,7 +109,7 @@ impl Voter {
                 shared.elected = self.election.elected().clone();
                 signal.write(1).ok();
             }
-            shared.conflicts = self.election.lasting_conflicts(self.start.elapsed());
+            shared.conflicts = self.election.lasting_conflicts();
             let inputs = shared.inputs.take();
             drop(shared);
             if let Some(inputs) = inputs {

@@ -186,7 +186,7 @@ pub fn vacant_gateways(world: &World) -> BTreeMap<Name, Condition> {
 pub fn split_gateway(world: &World, name: Name, nodes: &[NodeId]) -> Condition {
     let names = Names::of(nodes.iter().filter_map(|node| addresses::node_name(world, *node)));
     let reason = format!(
-        "it has several active nodes ({names}), so replies can be lost; restore the path between them, see `tartan peers` there"
+        "it has several active nodes ({names}); restore the path between them, see `tartan peers` there"
     );
     let gateway = world.gateways.all().iter().find(|gateway| gateway.name == name);
     let loses_replies = gateway.is_some_and(|it| !it.spec.addresses.is_empty() && has_local_pods(world, it));

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tartan_dataplane::services::stable_hash;
 use tartan_model::{Mac, Name, NodeId};
 
+use super::conflicts::Conflicts;
 use super::{Ballot, Beacon, Cluster, Election, Holder, Message, RateLimit};
 
 /// The start of a request for a holder's kernel. The key of the seat follows.
@@ -20,8 +21,8 @@ const QUESTION: &[u8] = b"tartan\x01?";
 const FOLLOWERS_PER_BEACON: usize = 16;
 /// How long a restarted holder loses conflicts, because a successor may have taken over while it was stopped.
 const RESTART_DOUBT: Duration = Duration::from_millis(2500);
-/// How long a conflict must last before it is reported. Holders that hear each other resolve it sooner.
-const CONFLICT_DELAY: Duration = Duration::from_secs(3);
+/// How long a claim counts for conflicts, for each group of followers that gets beacons in turn.
+const CLAIM_LIFETIME: Duration = Duration::from_secs(1);
 /// A key that no seat has.
 const NO_SEAT: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
@@ -73,8 +74,7 @@ pub struct RoutedElection {
     inputs: Seats,
     limit: RateLimit,
     elected: BTreeMap<Name, NodeId>,
-    /// The seats that have several holders, each with the start of the conflict.
-    conflicts: BTreeMap<Name, (Duration, Vec<NodeId>)>,
+    conflicts: Conflicts,
     /// The keys that this node held when it last sent beacons to all followers.
     published: BTreeSet<IpAddr>,
     /// The position in [`Seats::peers`] of the next follower.
@@ -98,7 +98,7 @@ impl RoutedElection {
             inputs,
             limit: RateLimit::new(None),
             elected: previous.clone(),
-            conflicts: BTreeMap::new(),
+            conflicts: Conflicts::default(),
             published: BTreeSet::new(),
             next_follower: 0,
             heard_at: previous.values().map(|node| (*node, now)).collect(),
@@ -132,10 +132,10 @@ impl RoutedElection {
         &self.elected
     }
 
-    /// Returns the holders of each seat that has had several for too long, because they cannot reach each other.
-    pub fn lasting_conflicts(&self, now: Duration) -> BTreeMap<Name, Vec<NodeId>> {
-        let lasting = self.conflicts.iter().filter(|(_, (since, _))| now >= *since + CONFLICT_DELAY);
-        lasting.map(|(name, (_, nodes))| (name.clone(), nodes.clone())).collect()
+    /// Returns the holders of each seat that several other nodes have held for too long.
+    pub fn lasting_conflicts(&self) -> BTreeMap<Name, Vec<NodeId>> {
+        let all = self.inputs.seats.keys().map(|name| (name, self.conflicts.rivals(Seat::key(name))));
+        all.filter(|(_, nodes)| !nodes.is_empty()).map(|(name, nodes)| (name.clone(), nodes)).collect()
     }
 
     /// Handles the payload of an echo request from another node.
@@ -145,6 +145,7 @@ impl RoutedElection {
             && beacon.node == from
         {
             self.heard_at.insert(from, now);
+            self.conflicts.receive(&beacon, now);
             self.election.receive_beacon(Mac::of_node(&from), &beacon, now);
         }
     }
@@ -160,10 +161,13 @@ impl RoutedElection {
         if self.doubts_until.take_if(|until| now >= *until).is_some() {
             self.pass_inputs(&BTreeSet::new(), now);
         }
+        let groups =
+            u32::try_from(self.inputs.peers.len().div_ceil(FOLLOWERS_PER_BEACON)).unwrap_or(u32::MAX);
+        self.conflicts.expire(now.saturating_sub(CLAIM_LIFETIME * groups));
         let messages = self.election.poll(true, &mut self.limit, now);
         let holders: BTreeMap<IpAddr, Vec<Holder>> =
             self.election.outcomes(now).map(|(key, outcome)| (key, outcome.holders)).collect();
-        self.update_elected(&holders, now);
+        self.update_elected(&holders);
         let held = self.election.held();
         let has_news = held != self.published;
         self.published = held;
@@ -182,10 +186,9 @@ impl RoutedElection {
         requests
     }
 
-    /// Chooses one holder for each seat. During a conflict, followers stay with the holder that they had.
-    fn update_elected(&mut self, holders: &BTreeMap<IpAddr, Vec<Holder>>, now: Duration) {
+    /// Chooses one holder for each seat. During a conflict, followers keep their holder while its beacons are recent.
+    fn update_elected(&mut self, holders: &BTreeMap<IpAddr, Vec<Holder>>) {
         let mut elected = BTreeMap::new();
-        let mut conflicts = BTreeMap::new();
         for name in self.inputs.seats.keys() {
             let mut nodes = Vec::new();
             for holder in holders.get(&Seat::key(name)).into_iter().flatten() {
@@ -197,13 +200,8 @@ impl RoutedElection {
             if let Some(node) = preferred.into_iter().flatten().find(|node| nodes.contains(node)) {
                 elected.insert(name.clone(), *node);
             }
-            if nodes.len() > 1 {
-                let since = self.conflicts.get(name).map_or(now, |(since, _)| *since);
-                conflicts.insert(name.clone(), (since, nodes));
-            }
         }
         self.elected = elected;
-        self.conflicts = conflicts;
     }
 
     fn receivers(&mut self, has_news: bool) -> BTreeSet<NodeId> {

@@ -144,16 +144,18 @@ fn all_nodes_learn_a_disconnected_holders_successor_which_then_stays() {
 
 #[test]
 fn a_follower_reports_holders_that_cannot_reach_each_other() {
-    let conflicts = |net: &Net| net.nodes[3].agent.as_ref().unwrap().lasting_conflicts(net.now);
-    let (mut net, holder) = Net::settled(4, None);
-    net.partitioned = vec![0, 1, 2];
-    net.run(2.0);
-    assert_eq!(conflicts(&net), BTreeMap::new());
-    net.run(8.0);
-    assert!(conflicts(&net)[&name()].contains(&id(holder)));
-    net.partitioned.clear();
-    net.run(3.0);
-    assert_eq!(conflicts(&net), BTreeMap::new());
+    let conflicts = |net: &Net| net.nodes[3].agent.as_ref().unwrap().lasting_conflicts();
+    for size in [4, 100] {
+        let (mut net, holder) = Net::settled(size, None);
+        net.partitioned = vec![0, 1, 2];
+        net.run(2.0);
+        assert_eq!(conflicts(&net), BTreeMap::new());
+        net.run(8.0);
+        assert!(conflicts(&net)[&name()].contains(&id(holder)));
+        net.partitioned.clear();
+        net.run(3.0);
+        assert_eq!(conflicts(&net), BTreeMap::new());
+    }
 }
 
 #[test]

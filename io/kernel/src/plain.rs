@@ -109,6 +109,14 @@ impl Rtnl {
         self.set(name, LinkAttribute::GsoMaxSegs(segments))
     }
 
+    /// Sets a link's `gso_max_size`. The kernel segments a GSO packet of this size or more before passing it to the link.
+    ///
+    /// # Errors
+    /// Fails if the link does not exist.
+    pub fn set_max_gso_size(&mut self, name: &IfName, bytes: u32) -> Result<(), KernelError> {
+        self.set(name, LinkAttribute::GsoMaxSize(bytes))
+    }
+
     /// Adds an address to a link, without duplicate address detection.
     ///
     /// # Errors

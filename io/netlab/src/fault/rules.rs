@@ -33,8 +33,16 @@ const ICMPV6: &[u8] = &[58];
 /// The ICMPv6 types of neighbor solicitation and advertisement (RFC 4861, section 4).
 const SOLICITATION: &[u8] = &[135];
 const ADVERTISEMENT: &[u8] = &[136];
-/// A link's default maximum number of segments in one GSO packet (GSO_MAX_SEGS, linux/netdevice.h).
-const DEFAULT_GSO_MAX_SEGS: u32 = 65535;
+/// A link's defaults (GSO_MAX_SEGS and GSO_LEGACY_MAX_SIZE, linux/netdevice.h).
+const DEFAULT_GSO: GsoLimits = GsoLimits { segments: 65535, bytes: 65536 };
+/// The size is limited too, because the kernel does not know the number of segments after BPF has encapsulated a packet.
+const NO_GSO: GsoLimits = GsoLimits { segments: 1, bytes: 1500 };
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct GsoLimits {
+    segments: u32,
+    bytes: u32,
+}
 
 /// Replaces the rules for the faults in `before` with the rules for the active faults in `state`.
 ///
@@ -42,9 +50,9 @@ const DEFAULT_GSO_MAX_SEGS: u32 = 65535;
 /// Fails if the kernel refuses. The rules are then unchanged, unless the only failure was in restoring a link's GSO limit.
 pub(super) fn write(state: &State, before: &[Fault]) -> Result<()> {
     let (was, is) = (mtu_fault_ends(state, before), mtu_fault_ends(state, &state.faults));
-    let written = limit_segments(state, &is, 1).and_then(|()| commit(state, before));
+    let written = limit_segments(state, &is, NO_GSO).and_then(|()| commit(state, before));
     let free = if written.is_ok() { &was - &is } else { &is - &was };
-    written.and(limit_segments(state, &free, DEFAULT_GSO_MAX_SEGS))
+    written.and(limit_segments(state, &free, DEFAULT_GSO))
 }
 
 fn commit(state: &State, before: &[Fault]) -> Result<()> {
@@ -134,9 +142,9 @@ fn port(interface: &Interface) -> Cow<'static, [u8]> {
     name.into()
 }
 
-/// Sets the maximum number of GSO segments per packet on these interfaces. MTU faults need a limit of 1: a GSO packet is split
+/// Limits the GSO packets on these interfaces. MTU faults need single segments: a GSO packet is split
 /// only after the bridge, if at all, so the rule would see the total length of all its segments.
-fn limit_segments(state: &State, ends: &BTreeSet<(End, u8)>, segments: u32) -> Result<()> {
+fn limit_segments(state: &State, ends: &BTreeSet<(End, u8)>, limits: GsoLimits) -> Result<()> {
     for (end, number) in ends {
         let name = match end {
             End::Outside => OUTSIDE,
@@ -145,12 +153,14 @@ fn limit_segments(state: &State, ends: &BTreeSet<(End, u8)>, segments: u32) -> R
             End::Node(node) => node.as_str(),
         };
         let link: IfName = format!("eth{number}").parse()?;
-        let set =
-            Rtnl::open_in(wire::open(&state.name.netns(name))?.as_fd())?.set_max_segments(&link, segments);
+        let mut rtnl = Rtnl::open_in(wire::open(&state.name.netns(name))?.as_fd())?;
+        let set = rtnl
+            .set_max_segments(&link, limits.segments)
+            .and_then(|()| rtnl.set_max_gso_size(&link, limits.bytes));
         match set {
             // The link was deleted or renamed in the meantime. That must not prevent removing the faults.
             Err(KernelError::Refused { source, .. })
-                if segments == DEFAULT_GSO_MAX_SEGS && source.errno == nix::libc::ENODEV => {}
+                if limits == DEFAULT_GSO && source.errno == nix::libc::ENODEV => {}
             other => other.with_context(|| format!("node {name}"))?,
         }
     }

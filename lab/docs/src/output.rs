@@ -17,6 +17,8 @@ static VARYING: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r"\b(f[de][0-9a-f]{2}):[0-9a-f:]+", "$1:ADDRESS"),
         (r"\b(t[a-z])?[0-9a-f]{8,}(-dirty)?\b", "ID"),
         (r"\b(\d+(\.\d+)? ?(µs|ms|s|m|h|d))+\b", "DURATION"),
+        // A command prints this notice if it takes more than a second.
+        (r"^waiting for .*", ""),
         // These depend on the traffic of the last second.
         (r"\d+% of packets cached, \d+ of", "CACHED of"),
         // On a busy machine, a late reply to a probe counts as loss.
@@ -73,6 +75,11 @@ mod tests {
             "n2  10.244.1.0/24  fd00:1::2  0.25 ms  5s  2026-01-02T03:04:05Z  tt0123456789ab  02:42:10:11:12:13",
             "n2 10.244.20.0/24 fd00:1:0:3::2 12.1 ms 1m5s 2027-11-12T13:14:15Z ttba9876543210 aa:bb:cc:dd:ee:ff\n",
         ));
+    }
+
+    #[test]
+    fn a_slow_command_may_say_what_it_waits_for() {
+        assert!(matches("created", "waiting for all live nodes to apply the change\ncreated"));
     }
 
     #[test]

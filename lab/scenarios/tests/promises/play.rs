@@ -220,9 +220,14 @@ impl Play {
             }
         }
         // These control datagrams are sent after those to the closed ports, and prove that delivery works at all.
-        for [client, server] in NEIGHBORS {
+        for (node, [client, server]) in NODES.into_iter().zip(NEIGHBORS) {
             if !holds_within(TIMEOUT, || self.pods[client].reaches(&self.pods[server], OPEN)) {
-                self.violate("connectivity", &format!("{client} does not reach {server} on its own node"));
+                let neighbors = self.lab.in_pod(&format!("default/{client}"), &["ip", "neighbor"]);
+                let groups = self.lab.on_node(node, &["bridge", "mdb"]);
+                self.violate(
+                    "connectivity",
+                    &format!("{client} does not reach {server} on its own node\n{neighbors}{groups}"),
+                );
             }
         }
         for (node, port, _) in servers.into_iter().filter(|(.., server)| !server.arrived().is_empty()) {

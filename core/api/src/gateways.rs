@@ -11,7 +11,7 @@ pub struct GatewayRow {
     pub name: Name,
     /// The node through which the selected pods leave now.
     pub active: Option<String>,
-    /// The source addresses that servers may see: the object's, or else those of all candidates.
+    /// The source addresses that servers may see. If the object lists none, these are the candidate nodes' addresses.
     pub sources: Vec<IpAddr>,
     /// The number of pods to which the object applies.
     pub pods: u64,

@@ -42,8 +42,8 @@ const NAME: &str = "kubernetes.io/metadata.name";
 /// Label with the object's name, which Calico adds to every namespace and service account.
 const CALICO_NAME: &str = "projectcalico.org/name";
 
-/// A pod's labels, for selectors outside policies. They see the same labels as a policy's selectors, except those of the
-/// service account's object.
+/// The labels of a pod that an EgressGateway's selectors can match. They are the same as for a policy, but exclude the labels
+/// of the pod's ServiceAccount.
 #[derive(Debug, Clone, Copy)]
 pub struct PodLabels<'a> {
     pub pod: &'a PodName,

@@ -289,7 +289,7 @@ pub(crate) fn default_asn(world: &World) -> Option<Asn> {
     Some(configured.map_or_else(|| as_number.get(), AsNumber::get))
 }
 
-/// Returns the addresses of all egress gateways. Like those of Services, they are announced to routers and never imported.
+/// Returns the addresses of all egress gateways. BGP announces them to routers, and never imports routes to them.
 fn egress_addresses(world: &World) -> Vec<Cidr> {
     let gateways = world.objects.all::<tartan_objects::egress::EgressGateway>();
     gateways.flat_map(|gateway| &gateway.spec.addresses).copied().map(Cidr::host).collect()

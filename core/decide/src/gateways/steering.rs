@@ -1,4 +1,4 @@
-//! Chooses the way out for each selected pod of this node, and the addresses that this node announces.
+//! Chooses the route to the gateway for each selected local pod, and the egress addresses that this node announces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

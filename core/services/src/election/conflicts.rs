@@ -8,7 +8,7 @@ use tartan_model::NodeId;
 
 use super::Beacon;
 
-/// How long a conflict must last before it is reported. Holders that hear each other resolve it sooner.
+/// Minimum duration of a reported conflict. Nodes that can reach each other resolve a conflict in less time.
 const MIN_DURATION: Duration = Duration::from_secs(3);
 
 /// The times of the first and the last beacon in which a node held a seat.
@@ -18,7 +18,8 @@ struct Tenure {
     last: Duration,
 }
 
-/// The other nodes' claims. They outlive those of the election, because a follower in a large cluster gets few beacons.
+/// Records which other nodes claim each seat. It keeps a claim longer than the election does, because a node in a large
+/// cluster receives beacons less often.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Conflicts {
     claims: BTreeMap<IpAddr, BTreeMap<NodeId, Tenure>>,

@@ -1,4 +1,4 @@
-//! What the commands say about an EgressGateway is what happens to packets.
+//! Tests that the commands' output about an EgressGateway matches what happens to packets.
 
 use std::net::SocketAddr;
 

@@ -23,6 +23,7 @@ mod kernel;
 mod leftovers;
 mod lookups;
 mod marks;
+mod mdb;
 mod message;
 mod neighbor_frames;
 pub mod netns;

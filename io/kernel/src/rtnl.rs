@@ -23,6 +23,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use thiserror::Error;
 
 use crate::buffers;
+use crate::mdb::Membership;
 use crate::{KernelError, netns};
 
 /// Maximum number of requests per send. Their replies must fit the receive buffer.
@@ -60,6 +61,7 @@ pub struct Request {
 #[derive(Clone)]
 enum Content {
     Route(RouteNetlinkMessage),
+    Membership(Membership),
     Xfrm(Box<XfrmMessage>),
     Controller(GenlMessage<GenlCtrl>),
     WireGuard(GenlMessage<WireguardMessage>),
@@ -69,6 +71,11 @@ impl Request {
     /// Creates an rtnetlink request. `NLM_F_REQUEST` and `NLM_F_ACK` are added to `flags` automatically.
     pub fn new(message: RouteNetlinkMessage, flags: u16) -> Request {
         Request { content: Content::Route(message), flags }
+    }
+
+    /// Creates an rtnetlink request for a bridge's multicast database.
+    pub(crate) fn membership(message: Membership, flags: u16) -> Request {
+        Request { content: Content::Membership(message), flags }
     }
 
     /// Creates a request for the XFRM (IPsec) socket.
@@ -94,6 +101,7 @@ impl fmt::Debug for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Content::Route(message) => message.fmt(f),
+            Content::Membership(message) => message.fmt(f),
             Content::Xfrm(message) => write!(f, "Xfrm({})", message.message_type()),
             Content::Controller(message) => message.fmt(f),
             Content::WireGuard(message) => write!(f, "WireGuard({:?})", message.payload.cmd),
@@ -326,6 +334,7 @@ impl Rtnl {
         header.sequence_number = self.sequence;
         bytes.extend(match request.content {
             Content::Route(message) => serialize(header, message),
+            Content::Membership(message) => serialize(header, message),
             Content::Xfrm(message) => serialize(header, *message),
             Content::Controller(message) => serialize(header, message),
             Content::WireGuard(message) => serialize(header, message),

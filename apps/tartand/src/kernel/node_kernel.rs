@@ -19,7 +19,9 @@ use tartan_kernel::{
     FlowLogError, ForeignLimit, Kernel, KernelError, Marks, NetnsError, Refused, RouteMatch, TcpConnection,
     supports_address_protocol,
 };
-use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
+use tartan_model::{
+    Cidr, Endpoint, Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice,
+};
 use tartan_probe::Sent;
 use tartan_reconcile::Dataplane;
 
@@ -94,8 +96,8 @@ pub trait NodeKernel: Dataplane {
     /// Announces the node's own addresses to its neighbors on a link, if they or the MAC address have changed.
     fn announce_own(&mut self, link: &IfName, addresses: &[InterfaceAddress]);
 
-    /// Makes the kernel process these links' pending carrier changes immediately.
-    fn sync_carrier(&mut self, links: &[&IfName]);
+    /// Makes a pod whose interface has just been set up reachable at once.
+    fn make_reachable(&mut self, endpoint: &Endpoint, bridge: Option<&IfName>);
 
     /// Returns the TCP connections in a pod's network namespace.
     fn tcp_connections(&self, netns: BorrowedFd<'_>) -> Result<Vec<TcpConnection>, KernelError>;
@@ -320,8 +322,12 @@ impl NodeKernel for Kernel {
         Kernel::announce_own(self, link, addresses);
     }
 
-    fn sync_carrier(&mut self, links: &[&IfName]) {
-        Kernel::sync_carrier(self, links.iter().copied());
+    fn make_reachable(&mut self, endpoint: &Endpoint, bridge: Option<&IfName>) {
+        self.sync_carrier([&endpoint.link].into_iter().chain(bridge));
+        // Older kernels accept a group member only on a port that has a carrier (net/bridge/br_mdb.c, `br_mdb_add`).
+        if let Some(bridge) = bridge {
+            self.join_solicited_groups(bridge, &endpoint.link, endpoint.mac, &endpoint.addresses);
+        }
     }
 
     fn tcp_connections(&self, netns: BorrowedFd<'_>) -> Result<Vec<TcpConnection>, KernelError> {

@@ -368,9 +368,7 @@ fn next_stage(
                 return Err(failure(FailureCode::TryAgain, message));
             }
             reach(Point::AddKept);
-            let links: Vec<_> =
-                [Some(&choice.endpoint.link), choice.bridge.as_ref()].into_iter().flatten().collect();
-            kernel.kernel().sync_carrier(&links);
+            kernel.kernel().make_reachable(&choice.endpoint, choice.bridge.as_ref());
             Ok(Next::Attached(add_result(&choice)))
         }
     }

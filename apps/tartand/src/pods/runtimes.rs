@@ -171,9 +171,7 @@ impl Pods {
             match enter(choice, kernel.kernel_ref()) {
                 Ok(Some(choice)) => {
                     let EndpointChoice { endpoint, bridge, .. } = choice;
-                    let links: Vec<_> =
-                        [Some(&endpoint.link), bridge.as_ref()].into_iter().flatten().collect();
-                    kernel.kernel().sync_carrier(&links);
+                    kernel.kernel().make_reachable(&endpoint, bridge.as_ref());
                     let interface = endpoint.interface().clone();
                     state.apply(Update::MovedIntoContainer(key, endpoint.netns, interface));
                     moved = true;

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use tartan_model::Mac;
 use tartan_scenarios::{Capture, Lab, Place, SECRET, Wire, figures, inside, wait_until};
 
 use crate::mesh;
@@ -140,6 +141,25 @@ fn a_pod_resolves_its_node_although_the_bridge_has_missed_the_nodes_report() {
     lab.in_pod("p1", &["ip", "neighbor", "flush", "dev", "eth0"]);
     lab.on_node("n1", &["sh", "-c", "bridge mdb del dev tartan0 port tartan0 grp ff02::1:ff00:0 || true"]);
     lab.in_pod("p1", &["ping", "-c", "1", "-W", "0.9", block.split('/').next().unwrap()]);
+}
+
+/// A new pod reports its groups up to 10 s late, or not at all. Its neighbors must not depend on these reports.
+#[test]
+fn a_pod_resolves_a_new_neighbor_that_reports_no_groups() {
+    const DROP_REPORTS: &str = "add table bridge test; \
+        add chain bridge test reports { type filter hook prerouting priority -400; }; \
+        add rule bridge test reports icmpv6 type { mld-listener-report, mld2-listener-report } drop";
+    let lab = mesh(1, &["--pods", "1", "--family", "ipv6"]);
+    lab.on_node("n1", &["nft", DROP_REPORTS]);
+    thread::sleep(INITIAL_FLOOD_TIME);
+    lab.lab(&["pod", "add", "new", "--node", "n1"]).ok();
+    let address = lab.addresses("default/new")[0].to_string();
+    lab.in_pod("p1", &["ping", "-c", "1", "-W", "5", &address]);
+
+    let mac: Mac = lab.in_pod("new", &["cat", "/sys/class/net/eth0/address"]).trim().parse().unwrap();
+    let link_local = format!("{}%eth0", mac.link_local());
+    // The link-local address answers only after duplicate address detection.
+    lab.in_pod("p1", &["ping", "-c", "1", "-w", "20", &link_local]);
 }
 
 /// A socket in a pod that receives broadcasts and the multicast group `GROUP`.

@@ -20,7 +20,9 @@ use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
     DenialLog, Denied, FdbUsage, KernelError, KernelEvents, NetnsError, RouteMatch, TcpConnection,
 };
-use tartan_model::{Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
+use tartan_model::{
+    Endpoint, Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice,
+};
 use tartan_reconcile::Dataplane;
 use tartand::kernel::NodeKernel;
 
@@ -277,8 +279,8 @@ impl NodeKernel for FakeKernel {
     /// Does nothing, because simulated links have no neighbors to notify.
     fn announce_own(&mut self, _: &IfName, _: &[InterfaceAddress]) {}
 
-    /// Does nothing, because simulated links have no carrier state.
-    fn sync_carrier(&mut self, _: &[&IfName]) {}
+    /// Does nothing, because simulated links have no carrier state and no multicast groups.
+    fn make_reachable(&mut self, _: &Endpoint, _: Option<&IfName>) {}
 
     fn tcp_connections(&self, _: BorrowedFd<'_>) -> Result<Vec<TcpConnection>, KernelError> {
         Ok(Vec::new())

@@ -128,6 +128,9 @@ impl Members {
 
     /// Collects the failure detector's pending messages, timers and notifications.
     fn settle(&mut self, now: Now) {
+        // After a change of identity, foca stops its timers until it next applies updates. If all members change their identities
+        // at once, as they can after a partition, none accepts another's messages, so no update would ever arrive.
+        let _ = self.swim.apply_many(iter::empty(), false, &mut self.runtime);
         while let Some((to, bytes)) = self.runtime.to_send() {
             self.messages.push((to.peer, bytes.to_vec()));
         }
@@ -165,13 +168,21 @@ impl Members {
 
     /// Returns the serialized member list, including this node, to send to a node that knows no members yet.
     pub(crate) fn list(&self) -> Vec<u8> {
+        self.list_of(self.swim.iter_membership_state())
+    }
+
+    /// Returns a serialized member list with only this node, and with what this node knows about `peer`.
+    pub(crate) fn list_for(&self, peer: Peer) -> Vec<u8> {
+        self.list_of(self.swim.iter_membership_state().filter(|member| member.id().peer == peer))
+    }
+
+    fn list_of<'a>(&self, others: impl Iterator<Item = &'a Member<SwimId>>) -> Vec<u8> {
         let own = Member::alive(*self.swim.identity());
-        let members: Vec<&Member<SwimId>> =
-            iter::once(&own).chain(self.swim.iter_membership_state()).collect();
+        let members: Vec<Member<SwimId>> = iter::once(own).chain(others.cloned()).collect();
         postcard::to_stdvec(&members).unwrap_or_default()
     }
 
-    /// Merges a member list that another node built with [`Members::list`]. Returns false if the list is invalid.
+    /// Merges a member list that another node has serialized. Returns false if the list is invalid.
     pub(crate) fn add(&mut self, list: &[u8], now: Now) -> bool {
         let Ok(members) = postcard::from_bytes::<Vec<Member<SwimId>>>(list) else { return false };
         // The other members already know these entries, so do not broadcast them.

@@ -10,7 +10,7 @@ use crate::anti_entropy::Comparisons;
 use crate::barrier::Barriers;
 use crate::env::{Env, Writes};
 use crate::life::Peer;
-use crate::members::Members;
+use crate::members::{MemberState, Members};
 use crate::nat::Nat;
 use crate::records::Records;
 use crate::reports::Reports;
@@ -26,9 +26,11 @@ use crate::{Charter, Drops, Input, Moment, Now, Output, Own, SavedError, Start};
 /// known member.
 const RECONNECT_INTERVAL: Moment = Moment::from_secs(1);
 const CONTACT_RETRY_INTERVAL: Moment = Moment::from_secs(10);
+/// Interval at which a node introduces itself to members that its failure detector suspects or does not know.
+const REMINDER_INTERVAL: Moment = Moment::from_secs(2);
 /// Interval at which expired state is removed, in milliseconds.
 const CLEANUP_INTERVAL_MS: u64 = 600_000;
-/// Number of members that an isolated node asks for the member list at a time.
+/// Number of members that a node asks for the member list, or reminds of itself, at a time.
 const RECONNECT_FANOUT: usize = 2;
 /// Maximum number of contacts (addresses through which this node joins the mesh).
 const MAX_CONTACTS: usize = 32;
@@ -55,6 +57,7 @@ pub struct Mesh {
     /// When this node next asks known members (`call`) and configured contacts (`introduction`) for the member list.
     call: Option<Moment>,
     introduction: Option<Moment>,
+    reminder: Moment,
     cleaning: Moment,
     /// Rarely changing entries that are waiting to be written to disk.
     pub(crate) entries: Entries,
@@ -115,6 +118,7 @@ impl Mesh {
             contacts,
             call: None,
             introduction,
+            reminder: now.moment + REMINDER_INTERVAL,
             cleaning: next_cleaning(now),
             entries,
             save: None,
@@ -205,6 +209,7 @@ impl Mesh {
             self.call,
             self.introduction,
             self.save,
+            (!self.members.is_alone()).then_some(self.reminder),
             Some(self.cleaning),
         ];
         times.into_iter().flatten().min()
@@ -287,6 +292,7 @@ impl Mesh {
             self.nat.repeat_survey(now.moment);
         }
         self.request_member_lists();
+        self.remind_doubtful_members();
         if self.nat.is_keepalive_due(self.ring.is_hidden(), now.moment) {
             self.env.tell(self.anchors(), Message::Push(Changes::default()));
         }
@@ -336,6 +342,30 @@ impl Mesh {
             if self.ring.is_registered() {
                 strangers.into_iter().for_each(|contact| self.env.call(contact, Message::AskMembers));
             }
+        }
+    }
+
+    /// Repairs the failure detector's view after lost updates, which SWIM repeats only a few times. Otherwise two members might
+    /// never learn of each other, or a member that has not heard of a suspicion would never refute it.
+    fn remind_doubtful_members(&mut self) {
+        let now = self.env.now.moment;
+        if now < self.reminder {
+            return;
+        }
+        self.reminder = now + REMINDER_INTERVAL;
+        if self.members.is_alone() || !self.ring.is_registered() {
+            return;
+        }
+        let states = self.members.states();
+        let mut doubtful = Vec::new();
+        for (peer, life) in self.ring.table.lives() {
+            let is_doubtful = states.get(peer).is_none_or(|(state, _)| *state == MemberState::Suspect);
+            if is_doubtful && life.run.is_member && *peer != self.me {
+                doubtful.push(*peer);
+            }
+        }
+        for peer in self.env.random.choose(RECONNECT_FANOUT, doubtful.into_iter()) {
+            self.env.tell(vec![peer], Message::Members(self.members.list_for(peer)));
         }
     }
 

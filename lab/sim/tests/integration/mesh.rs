@@ -264,6 +264,35 @@ fn a_record_with_an_invalid_key_is_not_stored() {
 }
 
 #[test]
+fn all_members_are_alive_again_after_a_partition() {
+    fn pause(mesh: &mut MeshSimulation, max_ms: usize) {
+        let ms = mesh.random.below(max_ms);
+        mesh.run(Duration::from_millis(ms as u64));
+    }
+    fn states(mesh: &MeshSimulation) -> Vec<MemberState> {
+        let members = mesh.nodes.iter().flat_map(|node| node.mesh().status().members);
+        members.map(|member| member.state).collect()
+    }
+    for_each_seed(10 * runs(), |seed| {
+        let mut mesh = mesh(5, seed);
+        // The links fail and return one at a time.
+        let mut cuts = vec![(0, 2), (0, 3), (0, 4), (1, 2), (1, 3), (1, 4)];
+        for (one, other) in &cuts {
+            mesh.cut(*one, *other);
+            pause(&mut mesh, 200);
+        }
+        pause(&mut mesh, 16_000);
+        while cuts.pop().is_some() {
+            mesh.heal();
+            cuts.iter().for_each(|(one, other)| mesh.cut(*one, *other));
+            pause(&mut mesh, 200);
+        }
+        let are_alive = |mesh: &MeshSimulation| states(mesh).iter().all(|state| *state == MemberState::Alive);
+        assert!(mesh.wait(15 * SECOND, are_alive).is_some(), "seed {seed}: {:?}", states(&mesh));
+    });
+}
+
+#[test]
 fn a_second_machine_with_a_name_that_is_taken_is_refused() {
     let mut mesh = mesh(3, 1);
     let namesake = mesh.join_as("n1");

@@ -13,6 +13,7 @@
 
 mod anti_entropy;
 mod barrier;
+mod doubts;
 mod env;
 mod exchange;
 mod hash;

@@ -185,9 +185,9 @@ impl Members {
     /// Merges a member list that another node has serialized. Returns false if the list is invalid.
     pub(crate) fn add(&mut self, list: &[u8], now: Now) -> bool {
         let Ok(members) = postcard::from_bytes::<Vec<Member<SwimId>>>(list) else { return false };
-        // The other members already know these entries, so do not broadcast them.
+        // These entries have been broadcast before.
         let is_sound = self.swim.apply_many(members.into_iter(), false, &mut self.runtime).is_ok();
-        // Announce this node to a few of the new members immediately.
+        // Announce this node to a few members immediately.
         let _ = self.swim.gossip(&mut self.runtime);
         self.settle(now);
         is_sound

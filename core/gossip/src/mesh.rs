@@ -8,6 +8,7 @@ use tartan_model::NodeId;
 
 use crate::anti_entropy::Comparisons;
 use crate::barrier::Barriers;
+use crate::doubts::Doubts;
 use crate::env::{Env, Writes};
 use crate::life::Peer;
 use crate::members::{MemberState, Members};
@@ -26,11 +27,9 @@ use crate::{Charter, Drops, Input, Moment, Now, Output, Own, SavedError, Start};
 /// known member.
 const RECONNECT_INTERVAL: Moment = Moment::from_secs(1);
 const CONTACT_RETRY_INTERVAL: Moment = Moment::from_secs(10);
-/// Interval at which a node introduces itself to members that its failure detector suspects or does not know.
-const REMINDER_INTERVAL: Moment = Moment::from_secs(2);
 /// Interval at which expired state is removed, in milliseconds.
 const CLEANUP_INTERVAL_MS: u64 = 600_000;
-/// Number of members that a node asks for the member list, or reminds of itself, at a time.
+/// Number of members that a node contacts at a time, if it is isolated or in doubt about them.
 const RECONNECT_FANOUT: usize = 2;
 /// Maximum number of contacts (addresses through which this node joins the mesh).
 const MAX_CONTACTS: usize = 32;
@@ -57,7 +56,7 @@ pub struct Mesh {
     /// When this node next asks known members (`call`) and configured contacts (`introduction`) for the member list.
     call: Option<Moment>,
     introduction: Option<Moment>,
-    reminder: Moment,
+    doubts: Doubts,
     cleaning: Moment,
     /// Rarely changing entries that are waiting to be written to disk.
     pub(crate) entries: Entries,
@@ -118,7 +117,7 @@ impl Mesh {
             contacts,
             call: None,
             introduction,
-            reminder: now.moment + REMINDER_INTERVAL,
+            doubts: Doubts::new(now.moment),
             cleaning: next_cleaning(now),
             entries,
             save: None,
@@ -209,7 +208,7 @@ impl Mesh {
             self.call,
             self.introduction,
             self.save,
-            (!self.members.is_alone()).then_some(self.reminder),
+            (!self.members.is_alone()).then_some(self.doubts.next_review()),
             Some(self.cleaning),
         ];
         times.into_iter().flatten().min()
@@ -292,7 +291,7 @@ impl Mesh {
             self.nat.repeat_survey(now.moment);
         }
         self.request_member_lists();
-        self.remind_doubtful_members();
+        self.resolve_doubts();
         if self.nat.is_keepalive_due(self.ring.is_hidden(), now.moment) {
             self.env.tell(self.anchors(), Message::Push(Changes::default()));
         }
@@ -345,27 +344,27 @@ impl Mesh {
         }
     }
 
-    /// Repairs the failure detector's view after lost updates, which SWIM repeats only a few times. Otherwise two members might
-    /// never learn of each other, or a member that has not heard of a suspicion would never refute it.
-    fn remind_doubtful_members(&mut self) {
+    /// Asks members that the failure detector does not know for the member list, and notifies members of a lasting suspicion.
+    fn resolve_doubts(&mut self) {
         let now = self.env.now.moment;
-        if now < self.reminder {
-            return;
-        }
-        self.reminder = now + REMINDER_INTERVAL;
-        if self.members.is_alone() || !self.ring.is_registered() {
+        if now < self.doubts.next_review() || self.members.is_alone() {
             return;
         }
         let states = self.members.states();
-        let mut doubtful = Vec::new();
+        let mut doubtful = BTreeSet::new();
         for (peer, life) in self.ring.table.lives() {
             let is_doubtful = states.get(peer).is_none_or(|(state, _)| *state == MemberState::Suspect);
-            if is_doubtful && life.run.is_member && *peer != self.me {
-                doubtful.push(*peer);
+            if is_doubtful && life.run.is_member && *peer != self.me && self.ring.is_registered() {
+                doubtful.insert(*peer);
             }
         }
-        for peer in self.env.random.choose(RECONNECT_FANOUT, doubtful.into_iter()) {
-            self.env.tell(vec![peer], Message::Members(self.members.list_for(peer)));
+        let lasting = self.doubts.review(doubtful, now);
+        for peer in self.env.random.choose(RECONNECT_FANOUT, lasting.into_iter()) {
+            let message = match states.get(&peer) {
+                Some(_) => Message::Members(self.members.list_for(peer)),
+                None => Message::AskMembers,
+            };
+            self.env.tell(vec![peer], message);
         }
     }
 

@@ -73,6 +73,8 @@ impl Mesh {
                 self.env.reply(sender, Message::Members(self.members.list()));
             }
             Message::AskMembers => {}
+            // With one known member, a node that registers later would not ask for the whole list.
+            Message::Members(_) if !self.ring.is_registered() => {}
             Message::Members(list) => {
                 if !self.members.add(&list, now) {
                     self.env.drops.malformed += 1;

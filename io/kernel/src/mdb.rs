@@ -6,11 +6,12 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use netlink_packet_core::{NLM_F_CREATE, NetlinkSerializable};
+use netlink_packet_core::NetlinkSerializable;
 use tartan_model::{IfName, Mac};
 
 use crate::Request;
 use crate::kernel::Kernel;
+use crate::write::REPLACE;
 
 // From linux/rtnetlink.h and linux/if_bridge.h. `netlink-packet-route` has no MDB messages.
 const RTM_NEWMDB: u16 = 84;
@@ -45,7 +46,8 @@ impl Kernel {
             if let IpAddr::V6(address) = address {
                 let group = solicited_node_group(address);
                 let membership = Membership { bridge: bridge_index, port: port_index, group };
-                requests.push(Request::membership(membership, NLM_F_CREATE));
+                // Replace an entry that the bridge has already learned, which would expire.
+                requests.push(Request::membership(membership, REPLACE));
             }
         }
         for result in self.requests.request(requests) {

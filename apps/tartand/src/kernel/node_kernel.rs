@@ -96,7 +96,7 @@ pub trait NodeKernel: Dataplane {
     /// Announces the node's own addresses to its neighbors on a link, if they or the MAC address have changed.
     fn announce_own(&mut self, link: &IfName, addresses: &[InterfaceAddress]);
 
-    /// Makes a pod whose interface has just been set up reachable at once.
+    /// Makes a pod with a new interface reachable at once.
     fn make_reachable(&mut self, endpoint: &Endpoint, bridge: Option<&IfName>);
 
     /// Returns the TCP connections in a pod's network namespace.

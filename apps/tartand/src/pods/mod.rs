@@ -59,6 +59,8 @@ pub struct Pods {
     missing_host_links: BTreeSet<AttachmentKey>,
     /// Interfaces whose host end is being recreated. It stays down until the pod's end is ready.
     recreating: BTreeSet<AttachmentKey>,
+    /// The recreated interfaces that the next reconciliation brings up.
+    recreated: Vec<AttachmentKey>,
     failures: BTreeMap<AttachmentKey, InterfaceFailure>,
     /// Network namespaces that may still contain the link of a deleted interface, until leftover links are next
     /// removed.
@@ -92,6 +94,7 @@ impl Pods {
             checks: Vec::new(),
             missing_host_links: BTreeSet::new(),
             recreating: BTreeSet::new(),
+            recreated: Vec::new(),
             failures: BTreeMap::new(),
             recently_detached_netns: BTreeSet::new(),
             leftovers_swept: false,

@@ -45,6 +45,11 @@ impl Pods {
         kernel: &mut KernelSync<impl NodeKernel>,
         now: Instant,
     ) -> bool {
+        for key in std::mem::take(&mut self.recreated) {
+            if let Some(Choice::Endpoint(choice)) = state.world().decide(&Scope::Endpoint(key)).choice {
+                kernel.kernel().make_reachable(&choice.endpoint, choice.bridge.as_ref());
+            }
+        }
         let mut moved = self.finish_recreated(state, kernel);
         // Skip interfaces whose last repair failed: `retry_failures` adds them when their retry is due.
         let missing = kernel.take_missing_host_links().into_iter();
@@ -107,6 +112,7 @@ impl Pods {
                 self.record_failure(key, reason.into(), state);
             } else {
                 self.failures.remove(&key);
+                self.recreated.push(key);
             }
             state.mark_dirty(scope);
         }

@@ -160,6 +160,11 @@ fn a_pod_resolves_a_new_neighbor_that_reports_no_groups() {
     let link_local = format!("{}%eth0", mac.link_local());
     // The link-local address answers only after duplicate address detection.
     lab.in_pod("p1", &["ping", "-c", "1", "-w", "20", &link_local]);
+
+    // The agent recreates the veth pair, and the new port needs the groups again.
+    lab.in_pod("new", &["ip", "link", "delete", "eth0"]);
+    lab.in_pod("p1", &["ip", "neighbor", "flush", "to", &address]);
+    lab.in_pod("p1", &["ping", "-c", "1", "-w", "20", &address]);
 }
 
 /// A socket in a pod that receives broadcasts and the multicast group `GROUP`.

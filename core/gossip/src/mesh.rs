@@ -359,7 +359,7 @@ impl Mesh {
             }
         }
         let lasting = self.doubts.review(doubtful, now);
-        for peer in self.env.random.choose(RECONNECT_FANOUT, lasting.into_iter()) {
+        for peer in self.env.random.choose(RECONNECT_FANOUT, lasting) {
             let message = match states.get(&peer) {
                 Some(_) => Message::Members(self.members.list_for(peer)),
                 None => Message::AskMembers,

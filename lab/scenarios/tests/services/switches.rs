@@ -36,6 +36,8 @@ fn the_node_that_served_the_clients_wins_after_a_partition() {
     wait_until("the conflict ends", TIMEOUT, || targets.iter().all(|it| client_knows_holder(&lab, it.ip())));
     assert!(targets.iter().all(|it| holders(&lab, it.ip()) != [HOLDER]));
     for target in targets {
+        // The previous cut may have hit this address's holder, too.
+        wait_until("the address has one holder", TIMEOUT, || client_knows_holder(&lab, target.ip()));
         let winner = holders(&lab, target.ip())[0];
         let start = Instant::now();
         set_cable(&lab, winner, false);
@@ -101,10 +103,17 @@ fn a_new_mac_address_is_announced() {
     assert!(targets.iter().all(|it| holders(&lab, it.ip()) == [HOLDER]));
 }
 
+/// Capture filters for all ARP frames, and for requests and announcements. The latter omit the kernel's answers.
+const ALL_FRAMES: &str = "arp";
+const AGENTS_FRAMES: &str = "arp[6:2] = 1";
+
 /// Returns the most ARP frames for LoadBalancer addresses that a node sends in one second while `action` runs.
-fn peak_arp_rate(lab: &Lab, action: impl FnOnce()) -> usize {
+fn peak_arp_rate(lab: &Lab, frames: &str, action: impl FnOnce()) -> usize {
     let captures = NODES.map(|node| {
-        Capture::start(&lab.netns_name(node), &["-tt", "-s128", "-Q", "out", "arp net", ON_LINK[0]])
+        Capture::start(
+            &lab.netns_name(node),
+            &["-tt", "-s128", "-Q", "out", frames, "and arp net", ON_LINK[0]],
+        )
     });
     action();
     let mut peak = 0;
@@ -133,7 +142,7 @@ fn a_hundred_addresses_stay_below_the_limits_of_arp_inspection() {
     }
     // The announcements are repeated for 7 s.
     sleep(Duration::from_secs(8));
-    let idle = peak_arp_rate(&lab, || sleep(Duration::from_secs(3)));
+    let idle = peak_arp_rate(&lab, ALL_FRAMES, || sleep(Duration::from_secs(3)));
     assert!((1..=10).contains(&idle), "{idle} frames a second");
 
     let fail_over = |node: &str| {
@@ -145,17 +154,16 @@ fn a_hundred_addresses_stay_below_the_limits_of_arp_inspection() {
         });
         start.elapsed()
     };
-    let unlimited = peak_arp_rate(&lab, || {
+    let unlimited = peak_arp_rate(&lab, ALL_FRAMES, || {
         promised("a third of 100 addresses move", fail_over("n3"), Duration::from_secs(2))
     });
     lab.configure("n1", "arp_rate_limit = 10");
     lab.configure("n2", "arp_rate_limit = 10");
-    let limited = peak_arp_rate(&lab, || {
+    let limited = peak_arp_rate(&lab, AGENTS_FRAMES, || {
         println!("half of 100 addresses move at 10 frames a second in {:?}", fail_over("n2"))
     });
     println!(
         "ARP frames a second: {idle} while idle, {unlimited} in a failover, {limited} with a limit of 10"
     );
-    // The kernel's answers to the other agent do not count toward the limit.
     assert!((8..=12).contains(&limited), "{limited} frames a second");
 }

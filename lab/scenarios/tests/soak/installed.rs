@@ -29,7 +29,7 @@ fn install() {
     // Cargo installs the checked-out commit and ignores uncommitted changes.
     let repository = format!("file://{}", root().canonicalize().unwrap().display());
     let mut install = Command::new(env!("CARGO"));
-    install.args(["install", "--git", &repository, "tartan", "tartand", "tartan-cni"]);
+    install.args(["install", "--locked", "--git", &repository, "tartan", "tartand", "tartan-cni"]);
     install.arg("--root").arg(folder.path()).current_dir(folder.path());
     // Keep the compiled dependencies for the next run, but clean the workspace's own crates. Each commit gets its own checkout,
     // and cargo would consider the crates up to date because the previous checkout's files are unchanged.

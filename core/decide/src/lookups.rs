@@ -58,6 +58,10 @@ pub fn changed_lookup_clients(
     world: &World,
     dirty: &BTreeSet<Scope>,
 ) -> Option<BTreeMap<IpAddr, ClientSettings>> {
+    // The defaults do not cover the pods of a deleted network.
+    if clients(world).any(|endpoint| world.networks.get(&endpoint.network).is_none()) {
+        return None;
+    }
     let mut namespaces = BTreeSet::new();
     for scope in dirty {
         match scope {

@@ -1,7 +1,8 @@
 //! The agent: a set of components that own their state, and the event loop that drives them.
 //!
 //! Each iteration (a tick) reads the pending events. It then computes the desired state, reconciles the kernel and
-//! advances pod requests until no work remains. No other code makes these decisions or changes the node's kernel.
+//! advances pod requests until no work remains. No other code decides the desired state. ARCHITECTURE.md lists the
+//! threads that also change the kernel.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -1,5 +1,5 @@
 //! Finds the members about which the failure detector stays wrong, because SWIM repeats each update only a few times. Two members
-//! may never learn of each other, and a member that has not heard of a suspicion never refutes it.
+//! may never learn of each other, and a member that has not received a suspicion never refutes it.
 
 use std::collections::BTreeSet;
 

@@ -2,7 +2,7 @@
 //!
 //! A snooping bridge sends a solicitation only to the ports that have reported the target's solicited-node group. The bridge
 //! queries a new port at once, and a query makes the pod replace its pending reports with one that it sends up to 10 s later
-//! (net/ipv6/mcast.c, `mld_process_v1`). A pod also skips its report if it hears another pod report the same group.
+//! (net/ipv6/mcast.c, `mld_process_v1`). A pod also skips its report if it receives another pod's for the same group.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -255,7 +255,7 @@ spec:
               - {key: tartan.dev/agent, operator: NotIn, values: [disabled, stopped]}
       initContainers:
       - name: install-cni
-        image: "tartan:0.3.0"
+        image: "tartan:0.4.0"
         command: [tartan, install-cni]
         resources: {"requests":{"cpu":"100m","memory":"100Mi"}}
         securityContext:
@@ -268,7 +268,7 @@ spec:
         volumeMounts:
         - {name: cni-plugins, mountPath: /opt/cni/bin}
       - name: create-network
-        image: "tartan:0.3.0"
+        image: "tartan:0.4.0"
         command: [tartan, create-network, /etc/tartan/network.yaml]
         env:
         # A variable instead of a flag, because the images of earlier releases ignore it.
@@ -286,7 +286,7 @@ spec:
         - {name: secret-encryption, mountPath: /etc/tartan/secrets/encryption, readOnly: true}
       containers:
       - name: tartand
-        image: "tartan:0.3.0"
+        image: "tartan:0.4.0"
         command: [tartand]
         env:
         - name: TARTAN_NODE_NAME
@@ -459,7 +459,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: tartan}
       containers:
       - name: update-network
-        image: "tartan:0.3.0"
+        image: "tartan:0.4.0"
         command: [tartan, create-network, /etc/tartan/network.yaml]
         env:
         # Variables instead of flags, because the images of earlier releases ignore them.

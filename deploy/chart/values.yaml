@@ -1,7 +1,7 @@
 # Settings of the manifest: `tartan manifest --set KEY=VALUE`, or `helm install --set KEY=VALUE`.
 
 # The image with the agent, the CNI plugin and the CLI.
-image: tartan:0.3.0
+image: tartan:0.4.0
 
 # Names of Secrets in the namespace tartan-system with the credentials for the image's registry.
 imagePullSecrets: []

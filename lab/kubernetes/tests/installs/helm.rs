@@ -14,7 +14,7 @@ use crate::common::{Shared, WAIT_TIMEOUT, ask};
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
 /// The default values of an earlier chart version, which had no settings for directories and ports, and always set a preset.
 const EARLIER_VALUES: &str =
-    "{image: 'tartan:0.3.0', interface: '', secrets: [], metrics: false, network: {preset: flannel}}";
+    "{image: 'tartan:0.4.0', interface: '', secrets: [], metrics: false, network: {preset: flannel}}";
 
 fn helm(cluster: &Shared, words: &[&str]) {
     run(&mut cluster.control().helm(words)).unwrap_or_else(|error| panic!("{error:#}"));

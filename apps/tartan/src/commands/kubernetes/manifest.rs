@@ -36,7 +36,7 @@ pub(super) const CALICO_CRDS: &str = include_str!("../../../../../deploy/calico-
 Examples:
   tartan manifest --set admissionPolicy=true | kubectl apply -f -
   tartan manifest --preset canal --set mtu=1400 >tartan.yaml
-  tartan manifest --set 'pools=[{cidr: 10.7.0.0/16}]' --set image=registry.example.com/tartan:0.3.0
+  tartan manifest --set 'pools=[{cidr: 10.7.0.0/16}]' --set image=registry.example.com/tartan:0.4.0
   tartan manifest --set metrics=true --set secrets=[bgp-passwords]
   # only in clusters where Calico was never installed
   tartan manifest --calico-crds | kubectl create -f -

@@ -135,7 +135,7 @@ impl Values {
     /// Returns the first key whose value would make every agent fail, with the reason.
     fn check(&self) -> Result<(), (&'static str, String)> {
         if self.image.is_empty() || self.image.contains(char::is_whitespace) {
-            let example = "registry.example.com/tartan:0.3.0";
+            let example = "registry.example.com/tartan:0.4.0";
             return Err((
                 "image",
                 format!("{:?} is not a valid image name; expected one like {example}", self.image),

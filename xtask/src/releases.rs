@@ -9,7 +9,7 @@ use crate::target::{PROGRAMS, Target};
 use crate::{dist, image, machine, run};
 
 /// Builds the missing cache entries: the programs of releases 0.1.0 and 0.3.0, the programs and the image of commit 24696540,
-/// and the Debian packages of commits 54023dff and 24696540.
+/// and the Debian packages of commits 54023dff, 24696540 and cd32f305.
 ///
 /// # Errors
 /// Fails if a commit cannot be checked out or built.
@@ -33,7 +33,9 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     if !cache.join("image.tar").exists() {
         fs::rename(image::pack(Target::NATIVE, "0.2.0", &cache, &cache)?, cache.join("image.tar"))?;
     }
-    build_once(root, "24696540-package", "24696540", |source, to| package(source, &cache, "0.2.0", to))
+    build_once(root, "24696540-package", "24696540", |source, to| package(source, &cache, "0.2.0", to))?;
+    let programs = machine::cache("tartan-releases")?.join("0.3.0");
+    build_once(root, "0.3.0-package", "cd32f305", |source, to| package(source, &programs, "0.3.0", to))
 }
 
 /// Puts the programs of the package in `folder` beside it, unless they are there.

@@ -95,6 +95,17 @@ pub fn call_on(socket: &UdpSocket, timeout: Duration) -> Answer {
     Answer::parse(received.map(|length| bytes[..length].to_vec()))
 }
 
+/// Sends one datagram from a new socket in the calling thread's network namespace, and returns true if any reply arrives.
+pub fn is_echoed(target: SocketAddr, timeout: Duration) -> bool {
+    let exchange = || {
+        let socket = datagram_socket(target)?;
+        socket.set_read_timeout(Some(timeout))?;
+        socket.send(b"\n")?;
+        socket.recv(&mut [0; 256])
+    };
+    exchange().is_ok()
+}
+
 /// Makes `count` connections from a network namespace, and returns the distinct answers. Stops at the first [`Answer::Silent`].
 pub fn answers(from: &Path, protocol: Protocol, target: SocketAddr, count: usize) -> BTreeSet<Answer> {
     inside(from, || {
@@ -128,6 +139,14 @@ impl Load {
             Answer::From { .. } => Ok(()),
             other => Err(format!("{target}: {other:?}")),
         })
+    }
+
+    /// Starts opening UDP flows of one datagram each. Nothing is sent again, so every lost packet is a failure.
+    pub fn udp(from: &Path, target: SocketAddr) -> Load {
+        Load::of(
+            from,
+            move || if is_echoed(target, TIMEOUT) { Ok(()) } else { Err(format!("{target}: no reply")) },
+        )
     }
 
     /// Starts making HTTP requests from the network namespace `from`.

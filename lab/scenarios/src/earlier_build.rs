@@ -29,7 +29,7 @@ impl EarlierBuild {
             EarlierBuild::Release0_1 => Folders { programs: "0.1.0", package: "0.1.0" },
             EarlierBuild::FourPresets => Folders { programs: "54023dff", package: "54023dff" },
             EarlierBuild::Release0_2 => Folders { programs: "24696540", package: "24696540-package" },
-            EarlierBuild::Release0_3 => Folders { programs: "0.3.0", package: "0.3.0" },
+            EarlierBuild::Release0_3 => Folders { programs: "0.3.0", package: "0.3.0-package" },
         }
     }
 
@@ -38,7 +38,7 @@ impl EarlierBuild {
         cached(self.folders().programs, "tartand")
     }
 
-    /// Returns the directory with the Debian package. Releases 0.1.0 and 0.3.0 have none in the cache.
+    /// Returns the directory with the Debian package. Release 0.1.0 has none.
     pub fn package(self) -> Option<PathBuf> {
         cached(self.folders().package, PACKAGE)
     }

@@ -302,7 +302,7 @@ const ROWS: &[Row] = &[
     ),
     row("runtimes::reboot", "a machine with Docker is rebooted").needs(kernels::run),
     row("runtimes::debian_13_reboot", "the same with Docker and podman on Debian 13").needs(kernels::run),
-    row("upgrade::package", "the Debian package upgrades those of commits 54023dff and 24696540: no packet is lost")
+    row("upgrade::package", "the Debian package upgrades three earlier ones, and returns to 0.3.0: no packet is lost")
         .needs(|root| kernels::run(root).and_then(|()| releases::run(root))),
     row("archive", "the static archive runs a lab without the checkout; builds for about 12 minutes")
         .of(SOAK, "installed::archive"),

@@ -97,8 +97,17 @@ pub fn switches(pid: i32) -> u64 {
 
 /// Returns the resident memory of a process in KiB.
 pub fn resident_kib(pid: i32) -> u64 {
+    status_kib(pid, "VmRSS:")
+}
+
+/// Returns the part of a process's resident memory that no file backs, in KiB.
+pub fn private_kib(pid: i32) -> u64 {
+    status_kib(pid, "RssAnon:")
+}
+
+fn status_kib(pid: i32, key: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the agent should be running");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a line");
+    let line = status.lines().find_map(|line| line.strip_prefix(key)).expect("a line");
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
 

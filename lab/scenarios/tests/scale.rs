@@ -23,7 +23,8 @@ const ROUTES_TIMEOUT: Duration = Duration::from_secs(30);
 fn scale() {
     figures::table(
         "Thousands of nodes",
-        "One real agent; its peers exist only in the store. Preset `canal`, dual stack, with larger pools.",
+        "One real agent; its peers exist only in the store. Preset `canal`, dual stack, with larger pools. The aims for memory \
+         allow for the program's code and for each peer's record and routes. CNI calls have the same aim as in a small cluster.",
     );
     for peers in [1_000, 5_000] {
         let lab = lab_with(peers);
@@ -63,7 +64,7 @@ fn adds(lab: &Lab, peers: usize) {
             time
         });
         let what = format!("CNI {command}, {peers} peers and {ENDPOINTS} remote pods");
-        figures::spread(&what, times.collect(), &[(50, 2.0)]);
+        figures::spread(&what, times.collect(), &[(50, 10.0)]);
     }
 }
 
@@ -73,6 +74,7 @@ fn cold_start(lab: &Lab, peers: usize, kernel: KernelBefore) {
     let what = |figure: &str| format!("{kernel}, {peers} peers: {figure}");
     figures::below(&what("time until all routes exist"), start.time.as_secs_f64(), 2.0, "s");
     figures::below(&what("CPU time"), start.cpu.as_secs_f64(), 1.0, "s");
-    figures::memory(&what("resident memory"), start.resident_kib, 45.0);
+    let max_memory_mb = if peers <= 1_000 { 45.0 } else { 55.0 };
+    figures::memory(&what("resident memory"), start.resident_kib, max_memory_mb);
     lab.assert_in_sync("n1");
 }

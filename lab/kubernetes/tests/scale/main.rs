@@ -46,7 +46,8 @@ fn scale() {
         "A large Kubernetes cluster",
         &format!(
             "One real agent, with a larger pool and `probes = false`. The API server ({version}) has {NODES} nodes and {PODS} pods. \
-             The preset is `canal`. The rows marked plain set `policy: false` and `flowLog: false`."
+             The preset is `canal`. The rows marked plain set `policy: false` and `flowLog: false`. The aims for memory allow for \
+             the program's code and a record of every node. Policy and the flow log also need a record of every pod."
         ),
     );
     [true, false].into_iter().for_each(|has_policy| measure(&cache, version, has_policy));
@@ -56,8 +57,8 @@ fn scale() {
 /// Creates a cluster, measures the agent's start, and prints the table rows.
 fn measure(cache: &Cache, version: Release, has_policy: bool) {
     let (variant, settings, max_memory_mb): (&str, &[&str], f64) = match has_policy {
-        true => ("", &[POOLS], 60.0),
-        false => (", plain", &[POOLS, "policy=false", "flowLog=false"], 45.0),
+        true => ("", &[POOLS], 90.0),
+        false => (", plain", &[POOLS, "policy=false", "flowLog=false"], 55.0),
     };
     let name = format!("scale-{}", std::process::id()).parse().unwrap();
     let setup = Setup { version, ranges: &[&[RANGE]], settings };

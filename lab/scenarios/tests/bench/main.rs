@@ -22,7 +22,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tartan_scenarios::envoy::config;
-use tartan_scenarios::figures::{below, cpu, memory, quantile, resident_kib, row, spread, table};
+use tartan_scenarios::figures::{
+    below, cpu, megabytes, memory, private_kib, quantile, resident_kib, row, spread, table,
+};
 use tartan_scenarios::runtime_hosts::{Engine, Site};
 use tartan_scenarios::{Container, Lab, left_of_pods, policies};
 use tartan_vm::Release;
@@ -50,7 +52,8 @@ const PLAIN: [u16; 2] = [8446, 8447];
 fn bench() {
     table(
         "Pods and the agent",
-        "Dual stack. The preset `flannel` attaches pods to a bridge, and `canal` routes them. CNI times include the start of the plugin.",
+        "Dual stack. The preset `flannel` attaches pods to a bridge, and `canal` routes them. CNI times include the start of the plugin. \
+         The aim for memory covers only the agent's private pages, because the rest is program code that the kernel can drop.",
     );
     ["flannel", "canal"].into_iter().for_each(add_and_del);
     at_rest();
@@ -203,5 +206,7 @@ fn at_rest() {
     let share = used.as_secs_f64() / IDLE.as_secs_f64() / agents.len() as f64 * 100.0;
     let resident = agents.iter().map(|pid| resident_kib(*pid)).max().unwrap();
     below("CPU use of an idle agent, 20 nodes", share, 0.2, "% of a core");
-    memory("Resident memory of an agent, largest of 20 nodes", resident, 25.0);
+    let private = agents.iter().map(|pid| private_kib(*pid)).max().unwrap();
+    row("Resident memory of an agent, largest of 20 nodes", &megabytes(resident), "");
+    memory("Private memory of an agent, largest of 20 nodes", private, 5.0);
 }

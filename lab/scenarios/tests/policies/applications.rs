@@ -130,7 +130,7 @@ pub(crate) fn loading() {
         ),
     );
     let mut first = None;
-    for applications in [3_000, 10_000] {
+    for (applications, max_memory_mb) in [(3_000, 115.0), (10_000, 190.0)] {
         let cluster = Cluster::new(PODS / PER_PEER, PODS, applications);
         let (what, time) = (format!("{applications} applications, {PODS} remote pods"), cluster.load_time());
         let limit = first.replace(time).map_or(2.0, |first: f64| (400.0 * first).floor() / 100.0);
@@ -144,7 +144,7 @@ pub(crate) fn loading() {
             &format!("{:.1} s", start.cpu.as_secs_f64()),
             "",
         );
-        figures::row(&format!("{what}: resident memory"), &figures::megabytes(start.resident_kib), "");
+        figures::memory(&format!("{what}: resident memory"), start.resident_kib, max_memory_mb);
     }
     let mut cluster = Cluster::new(5, 1_000, 250);
     cluster.add_local_pods(CLIENTS..250);

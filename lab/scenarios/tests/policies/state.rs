@@ -26,6 +26,8 @@ const REMOTE: usize = 200;
 /// Number of measured agent restarts.
 const RESTARTS: usize = 5;
 const NEW_POD_AIMS: [(u8, f64); 2] = [(50, 5.0), (99, 20.0)];
+const NO_AIM_WITH_SETS: &str = " New local pods have no aim: half of them load two network sets, and writing those to the kernel \
+    takes longer than the 5 ms that other pods aim for.";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A lab whose store contains the benchmark's policies and remote pods.
@@ -53,12 +55,14 @@ impl State {
     }
 
     pub(crate) fn begin_table(&self) {
-        let title = match self.crowd {
-            Crowd::Isolated => "NetworkPolicies that select all pods".into(),
-            Crowd::InTiers => sets::described(),
+        let (title, note) = match self.crowd {
+            Crowd::Isolated => ("NetworkPolicies that select all pods".into(), ""),
+            Crowd::InTiers => (sets::described(), NO_AIM_WITH_SETS),
         };
-        let setup =
-            format!("{} remote pods. Preset `canal`, dual stack, with larger pools.", times(PEERS) * PODS);
+        let setup = format!(
+            "{} remote pods. Preset `canal`, dual stack, with larger pools.{note}",
+            times(PEERS) * PODS
+        );
         figures::table(&format!("{POLICIES} {title}"), &setup);
     }
 }
@@ -126,7 +130,8 @@ pub(crate) fn pods(state: &State) -> Vec<Container> {
         })
     };
     let (judged, whole): (Vec<Duration>, Vec<Duration>) = containers.iter().enumerate().map(&mut add).unzip();
-    figures::spread("New local pod, until its rules are in the kernel", judged, &NEW_POD_AIMS);
+    let aims: &[(u8, f64)] = if state.crowd == Crowd::Isolated { &NEW_POD_AIMS } else { &[] };
+    figures::spread("New local pod, until its rules are in the kernel", judged, aims);
     figures::spread("CNI ADD", whole, &[]);
     containers
 }

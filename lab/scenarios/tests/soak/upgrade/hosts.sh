@@ -1,4 +1,4 @@
-# Shell functions that the test in upgrade.rs runs on its machines. The hosts n1 and n2 share the folder /site.
+# Shell functions that the upgrade test runs on its machines. The hosts n1 and n2 share the folder /site.
 eventually() {
   end=$(($(date +%s) + 30))
   until "$@" >/dev/null 2>&1; do [ "$(date +%s)" -lt "$end" ] || { "$@"; return; }; sleep 0.1; done

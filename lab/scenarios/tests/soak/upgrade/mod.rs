@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use traffic::{RESOLVER, Traffic};
 
 /// Shell functions for the hosts.
-const FUNCTIONS: &str = include_str!("upgrade.sh");
+const FUNCTIONS: &str = include_str!("hosts.sh");
 /// Environment variable with the path of a package to test. By default, a package is made from the test build.
 const PACKAGE_VARIABLE: &str = "TARTAN_PACKAGE";
 /// Networks whose packets stay in the kernel. With encryption, `weave` would use the sleeve on kernels without ESP.

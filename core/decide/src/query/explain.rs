@@ -105,7 +105,7 @@ fn trace(world: &World, routing: &dyn RoutingState, query: &Explain) -> Result<T
         ..query.clone()
     };
     let pairs = match &query.destination {
-        Party::Name(name) => Vec::from_iter(names::pair(world, &query, name)?),
+        Party::Name(name) => names::pairs(world, &query, name)?,
         _ => resolve::address_pairs(world, &query)?,
     };
     let traces = pairs.into_iter().map(|pair| trace_pair(world, routing, &query, pair));

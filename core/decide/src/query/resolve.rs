@@ -12,7 +12,7 @@ use crate::networks::egress;
 use crate::{Condition, Phase, World, addresses, containers, dns};
 
 /// Maximum number of address pairs that are evaluated for one query.
-const MAX_PAIRS: usize = 100;
+pub(crate) const MAX_PAIRS: usize = 100;
 
 /// The reason why a connection cannot be explained.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -31,6 +31,10 @@ pub enum ExplainError {
     NoNode(NodeName),
     #[error("{0} is a DNS name, which only a server can have")]
     NameAsClient(DomainName),
+    #[error(
+        "this node knows no Service or container that {0} means to the client; specify a pod or an address"
+    )]
+    NoClusterName(DomainName),
     /// The client and the server have no address family in common.
     #[error("{from} and {to} have no address family in common")]
     NoFamily { from: Party, to: Party },

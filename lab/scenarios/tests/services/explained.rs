@@ -295,6 +295,11 @@ fn a_name_of_a_service_and_an_address_without_a_pool_are_not_allowed() {
     .is_err()));
     let explained = lab.verb("n3", &["explain", "client", "h1.a.test:80", "-o", "json"]);
     assert!(explained.code == 1 && explained.stdout.contains("leads to a Service"), "{explained:?}");
+    for name in ["web.tartan:80", "web.default:80", "web.default.svc.cluster.local:80"] {
+        let explained = lab.verb("n3", &["explain", "client", name]);
+        assert!(explained.code == 1 && explained.stdout.contains("Service default/web"), "{explained:?}");
+    }
+    assert_eq!(lab.verb("n3", &["explain", "client", "nobody.tartan:80"]).code, 2);
 
     let balanced = service.external.iter().find(|it| it.is_ipv4() && it.ip() != address).unwrap();
     let from_outside = || lab.verb("n1", &["explain", &RESOLVER.to_string(), &balanced.to_string()]);

@@ -1,4 +1,4 @@
-//! The part of `explain` that concerns rules by DNS name. It uses the client's own lookups, and makes none.
+//! The part of `explain` that concerns DNS names. It uses the client's own lookups and the cluster's names, and makes no lookup.
 
 use std::net::IpAddr;
 
@@ -10,25 +10,59 @@ use super::routing::RoutingState;
 use super::trace::{Finding, Trace};
 use crate::lookups::{self, Age};
 use crate::query::resolve::{self, ExplainError};
-use crate::{World, addresses};
+use crate::query::service_addresses;
+use crate::{World, addresses, dns};
 
-/// Returns the client's address, and an address for the name. If the client has not looked it up, that is an address which no
-/// rule mentions.
-pub(super) fn pair(
+/// The suffix of the names that Tartan's DNS server answers.
+const OWN_ZONE: &str = ".tartan";
+/// The suffixes of a Service's name in Kubernetes, with the default cluster domain.
+const SERVICE_ZONES: [&str; 2] = [".svc.cluster.local", ".svc"];
+
+/// Returns the (client, server) address pairs for a name. The server is the address that the client has looked up. Without a
+/// lookup, it is the Service or the containers of that name, or else an address which no rule mentions.
+pub(super) fn pairs(
     world: &World,
     query: &Explain,
     name: &DomainName,
-) -> Result<Option<(IpAddr, IpAddr)>, ExplainError> {
+) -> Result<Vec<(IpAddr, IpAddr)>, ExplainError> {
     let mut clients = resolve::party_addresses(world, &query.source)?;
     clients.retain(|client| query.family.is_none_or(|family| family == Family::of(*client)));
     let known =
         clients.iter().flat_map(|client| of_name(world, *client, name).into_iter().map(|it| (*client, it)));
-    let best = known.min_by_key(|(_, lookup)| (lookup.untrusted.is_some(), lookup.is_expired));
-    let unmentioned = || {
-        let (client, samples) = (*clients.first()?, world.policy.rulebook().sample_addresses());
-        Some((client, samples.into_iter().find(|sample| sample.is_ipv4() == client.is_ipv4())?))
-    };
-    Ok(best.map(|(client, lookup)| (client, lookup.address)).or_else(unmentioned))
+    if let Some((client, lookup)) = known.min_by_key(|(_, it)| (it.untrusted.is_some(), it.is_expired)) {
+        return Ok(vec![(client, lookup.address)]);
+    }
+    let in_zone = SERVICE_ZONES.iter().chain([&OWN_ZONE]).find_map(|zone| name.as_str().strip_suffix(zone));
+    let mut is_in_cluster = false;
+    for client in clients.iter().copied() {
+        let mut servers = cluster_addresses(world, in_zone.unwrap_or(name.as_str()), client);
+        if servers.is_empty()
+            && let Some((container, "all" | "healthy")) = in_zone.and_then(|it| it.rsplit_once('.'))
+        {
+            servers = cluster_addresses(world, container, client);
+        }
+        is_in_cluster |= !servers.is_empty();
+        servers.retain(|server| Family::of(*server) == Family::of(client));
+        if !servers.is_empty() {
+            return Ok(servers.into_iter().take(resolve::MAX_PAIRS).map(|server| (client, server)).collect());
+        }
+    }
+    let Some(client) = clients.first().copied().filter(|_| !is_in_cluster) else { return Ok(Vec::new()) };
+    if in_zone.is_some() {
+        return Err(ExplainError::NoClusterName(name.clone()));
+    }
+    let samples = world.policy.rulebook().sample_addresses();
+    let unmentioned = samples.into_iter().find(|sample| Family::of(*sample) == Family::of(client));
+    Ok(Vec::from_iter(unmentioned.map(|server| (client, server))))
+}
+
+/// Returns the addresses of the Service, or else of the containers, that a name without its zone means to the client.
+fn cluster_addresses(world: &World, name: &str, client: IpAddr) -> Vec<IpAddr> {
+    let of_service = service_addresses(world, name, client);
+    if !of_service.is_empty() {
+        return of_service;
+    }
+    dns::addresses_named(world, name, Some(client)).into_values().flatten().collect()
 }
 
 fn of_name(world: &World, client: IpAddr, name: &DomainName) -> Vec<Lookup> {

@@ -46,7 +46,7 @@ pub fn service_targets(
     }
     let (from, to) = match &query.destination {
         Party::Pod(_) => return None,
-        Party::Name(name) => super::names::pair(world, query, name).ok()??,
+        Party::Name(name) => *super::names::pairs(world, query, name).ok()?.first()?,
         Party::Address(_) | Party::Node(_) => *address_pairs(world, query).ok()?.first()?,
     };
     let flow = Flow::from_query(query, from, to);

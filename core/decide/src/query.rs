@@ -50,7 +50,7 @@ pub use crate::paths::wireguard::wireguard_peers;
 pub use crate::paths::{
     blocked_by_nat, carrier, fallback, ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear,
 };
-pub use crate::policy::warnings::policies_without_types;
+pub use crate::policy::warnings::{nodes_ignoring_missing_types, policies_without_types};
 pub use crate::segment::{datapath, stations};
 pub use crate::services::node::infrastructure;
 pub use crate::services::reach::{has_services, is_only_proxy};

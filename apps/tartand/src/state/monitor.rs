@@ -138,6 +138,13 @@ fn network_warnings(world: &World, out: &mut Conditions) {
         );
         out.add(Code::PolicyTypesMissing, message);
     }
+    if let Some((nodes, policies)) = query::nodes_ignoring_missing_types(world) {
+        let message = format!(
+            "{nodes}: the installed release ignores spec.missingPolicyTypes, so these policies isolate only one \
+             direction there: {policies}; add types, or upgrade it"
+        );
+        out.add(Code::PolicyTypesMissing, message);
+    }
     for (pool, nodes) in query::pools_shared_with_calico(world) {
         let message = format!(
             "IPPool {pool} also selects nodes that still run Calico ({nodes}), so two pods can get the same address; \

@@ -57,6 +57,22 @@ pub fn policies_without_types(world: &World) -> Option<Names> {
     (!policies.is_empty()).then(|| Names::of(policies))
 }
 
+/// Returns the nodes whose release ignores `missingPolicyTypes: both`, and the policies that therefore allow more on them.
+pub fn nodes_ignoring_missing_types(world: &World) -> Option<(Names, Names)> {
+    if !world.policy.is_enforced(&world.networks)
+        || world.networks.missing_policy_types() != MissingPolicyTypes::Both
+    {
+        return None;
+    }
+    let is_older = |node: &&Node| !node.supports(Feature::MissingPolicyTypes) && !node.is_unmigrated();
+    let nodes = Names::of(world.peers.iter().filter(is_older).map(|node| &node.name));
+    if nodes.count() == 0 {
+        return None;
+    }
+    let policies = world.policy.rulebook().policies_without_types();
+    (!policies.is_empty()).then(|| (nodes, Names::of(policies)))
+}
+
 /// Returns a warning if policies exist but no network or local host endpoint enforces them.
 pub(crate) fn unenforced_policies(world: &World) -> Option<Condition> {
     if !world.local.in_sync() || world.networks.is_empty() || world.policy.is_enforced(&world.networks) {

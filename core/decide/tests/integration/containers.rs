@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::explain::{Explain, Explanation, Verdict};
+use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_dataplane::antispoof::MACS;
 use tartan_dataplane::{Link, Row};
 use tartan_decide::query::add_result;
@@ -15,9 +15,10 @@ use tartan_decide::{
 };
 use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsLocation,
-    NodeId, Port, Protocol, ProtocolNumber, Runtime, Uplink,
+    Node, NodeId, Port, Protocol, ProtocolNumber, Runtime, Uplink,
 };
 use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::object::{Object, parse};
 
 use crate::generators::node;
@@ -327,6 +328,58 @@ fn explain_uses_network_shared_by_both_containers() {
     assert_eq!(ends("mail", "web"), "deny 10.1.0.2 10.0.0.2");
     let reason = explain(&world, "mail", "web", 80).reason;
     assert!(reason.starts_with("nodes drop packets between the networks other and default"), "{reason}");
+}
+
+#[test]
+fn explain_resolves_names_of_containers_without_a_lookup() {
+    let world = two_networks();
+    let server = |name: &str| {
+        let query = Explain {
+            source: "web".parse().unwrap(),
+            destination: Party::Name(name.parse().unwrap()),
+            port: 80,
+            protocol: ProtocolNumber(6),
+            family: None,
+            source_port: None,
+            icmp: None,
+            http: None,
+        };
+        query::explain(&world, &query, &StubRoutes::default()).map(|it| it.to.to_string())
+    };
+    for name in ["both.tartan", "both.all.tartan", "both.healthy.tartan"] {
+        assert_eq!(server(name).unwrap(), "10.0.0.3", "{name}");
+    }
+    // The container `mail` is in another network, so its name does not exist for the client.
+    for name in ["nobody.tartan", "mail.tartan", "web.shop.svc.cluster.local"] {
+        let error = server(name).unwrap_err().to_string();
+        assert!(error.contains("no Service or container"), "{name}: {error}");
+    }
+    assert_eq!(server("both.example.com").unwrap(), "0.0.0.0");
+}
+
+#[test]
+fn older_nodes_are_reported_while_a_policy_depends_on_missing_types() {
+    let mut world = world();
+    for mut network in Vec::from_iter(world.networks.iter().cloned()) {
+        network.missing_policy_types = Some(MissingPolicyTypes::Both);
+        world.apply(Update::Network(network.name.clone(), Some(network))).unwrap();
+    }
+    let older = node(3, &[4]);
+    world.apply(Update::Node(older.id, Some(older.clone()))).unwrap();
+    world.finish_batch();
+    assert!(query::nodes_ignoring_missing_types(&world).is_none(), "there is no policy");
+
+    let text = "{apiVersion: crd.projectcalico.org/v1, kind: NetworkPolicy, metadata: {name: web, namespace: default}, \
+                spec: {ingress: [{action: Allow}]}}";
+    let Object::Policy(policy) = parse("test", text).unwrap().remove(0) else { panic!("{text}") };
+    world.apply(Update::PolicyObject(policy.kind(), policy.name(), Some(Arc::new(policy)))).unwrap();
+    world.finish_batch();
+    let (nodes, policies) = query::nodes_ignoring_missing_types(&world).unwrap();
+    assert_eq!((nodes.to_string(), policies.count()), ("n3".into(), 1));
+
+    world.apply(Update::Node(older.id, Some(Node { knows: u32::MAX, ..older }))).unwrap();
+    world.finish_batch();
+    assert!(query::nodes_ignoring_missing_types(&world).is_none(), "the node is upgraded");
 }
 
 #[test]

@@ -78,7 +78,10 @@ fn labels_are_never_ignored_silently(hosts: &mut Hosts) {
     let proxy = "--name proxy --network own --network tartan -l tartan.dev/keep-client-address=true";
     hosts.run("n1", &server(&format!("{proxy} -l tartan.dev/service=edge -l tartan.dev/ports=8080:80")));
     hosts.wait_for("n1", &status_has("proxy on n1 to external clients may be lost"));
-    hosts.run("n1", "docker rm -f outside twice proxy");
+    let misspelled = "--name typo --network tartan -l tartan.dev/keep-client-adress=true";
+    hosts.run("n1", &server(&format!("{misspelled} {}", service("typed"))));
+    hosts.wait_for("n1", &status_has("tartan.dev/keep-client-adress of default/typo on n1 is unknown"));
+    hosts.run("n1", "docker rm -f outside twice proxy typo");
     hosts.run("n1", &server(&format!("{twice} -l tartan.dev/service-network=tartan")));
     hosts.wait_for("n1", &fetch("web", "double"));
     hosts.wait_for("n1", &format!("! {}", status_has("ServiceNotServed")));

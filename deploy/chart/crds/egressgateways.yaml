@@ -11,6 +11,7 @@ spec:
     served: true
     storage: true
     additionalPrinterColumns:
+    - {name: Namespaces, type: string, jsonPath: .spec.namespaceSelector}
     - {name: Selector, type: string, jsonPath: .spec.selector}
     - {name: Nodes, type: string, jsonPath: .spec.nodeSelector}
     - {name: Addresses, type: string, jsonPath: .spec.addresses}
@@ -24,8 +25,15 @@ spec:
             description: The pods, the destinations, the nodes and the addresses.
             type: object
             properties:
-              namespaceSelector: {type: string, description: Selects the pods' namespaces. The default is all.}
-              selector: {type: string, description: Selects the pods. The default is all.}
+              # The patterns reject kubectl's syntax, app=web, in place of app == 'web'.
+              namespaceSelector:
+                description: Selects the pods' namespaces. The default is all.
+                type: string
+                pattern: "^([^='\"]|==|!=|'[^']*'|\"[^\"]*\")*$"
+              selector:
+                description: Selects the pods. The default is all.
+                type: string
+                pattern: "^([^='\"]|==|!=|'[^']*'|\"[^\"]*\")*$"
               destinations:
                 description: The selected address ranges. The default is everything outside the cluster.
                 type: array
@@ -33,7 +41,10 @@ spec:
                 items:
                   type: string
                   anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]
-              nodeSelector: {type: string, description: Selects the nodes that may be the gateway. The default is all.}
+              nodeSelector:
+                description: Selects the nodes that may be the gateway. The default is all.
+                type: string
+                pattern: "^([^='\"]|==|!=|'[^']*'|\"[^\"]*\")*$"
               addresses:
                 description: The source addresses, at most one in each family. The default is the active node's own.
                 type: array

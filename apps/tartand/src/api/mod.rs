@@ -222,13 +222,13 @@ impl SocketApi {
         Ok(added)
     }
 
-    /// Appends the store's connection error, if any, to a temporary failure. The container runtime's message about a
+    /// Appends the store's error, if any, to a temporary failure. The container runtime's message about a
     /// pod is the first thing that users see.
     fn with_store_error(&self, failure: Failure) -> Failure {
         if failure.code != FailureCode::TryAgain {
             return failure;
         }
-        let error = |view: &View<'_>| view.cluster.connection().err().map(|error| error.to_string());
+        let error = |view: &View<'_>| view.cluster.obstacle().map(str::to_owned);
         let Ok(Some(error)) = self.inbox.ask(Needs::NOTHING, READ_BACK_TIMEOUT, error) else {
             return failure;
         };

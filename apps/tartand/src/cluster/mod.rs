@@ -345,6 +345,12 @@ impl ClusterSync {
         self.backend.kind()
     }
 
+    /// Returns why the store is unavailable. An unreadable object comes first, because it keeps a starting agent from syncing.
+    pub(crate) fn obstacle(&self) -> Option<&str> {
+        let error = self.connection().err()?;
+        Some(self.unreadable.first().map_or(error, String::as_str))
+    }
+
     /// Returns `Ok` if the store is reachable, and otherwise the error message.
     pub(crate) fn connection(&self) -> Result<(), &str> {
         match &self.connection {

@@ -250,7 +250,9 @@ pub fn load(lab: &LabName) -> Result<State> {
     }
     let text = match fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            bail!(Usage(format!("lab {lab} is not up; bring it up: tartan lab up --lab {lab}")))
+            bail!(Usage(format!(
+                "lab {lab} is not up; select another with --lab, or bring it up: tartan lab up --lab {lab}"
+            )))
         }
         other => other.with_context(|| format!("cannot read {}", path.display()))?,
     };

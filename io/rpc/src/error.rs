@@ -104,7 +104,7 @@ fn advice(socket: &Path, reason: Errno) -> String {
             format!("see the lab's nodes, and whether their agents run: tartan lab status --lab {lab}")
         }
         (_, None) => {
-            "is tartand running? start it with `systemctl start tartand` or specify its socket with --socket"
+            "is tartand running? start it with `systemctl start tartand`, or select another agent with --socket or --lab"
                 .into()
         }
     }

@@ -168,7 +168,7 @@ fn a_missing_socket_is_explained() {
     assert_eq!(
         error.to_string(),
         "cannot reach the agent at /nonexistent/tartand.sock: No such file or directory; is tartand running? \
-         start it with `systemctl start tartand` or specify its socket with --socket"
+         start it with `systemctl start tartand`, or select another agent with --socket or --lab"
     );
 }
 

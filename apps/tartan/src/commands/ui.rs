@@ -42,8 +42,13 @@ pub(crate) fn run(shared: &Shared, args: &UiArgs) -> Result<()> {
     // The page can wait for an agent that is down, but not for a permission.
     if shared.cluster.is_none() && !shared.selects_many() {
         let socket = shared.socket()?;
-        if access(&socket, AccessFlags::W_OK) == Err(Errno::EACCES) {
-            Agent::Socket(socket).answer(&Request::Nodes)?;
+        match access(&socket, AccessFlags::W_OK) {
+            Err(Errno::EACCES) => drop(Agent::Socket(socket).answer(&Request::Nodes)?),
+            Err(Errno::ENOENT) => say(format_args!(
+                "warning: no agent is at {}; the page waits for it. For a lab, add --lab",
+                socket.display()
+            )),
+            _ => {}
         }
     }
     let token = secret()?;

@@ -402,7 +402,7 @@ fn nothing_is_sent_when_any_file_has_an_error() {
 fn an_unreachable_agent_gives_exit_code_3() {
     let ran = tartan(&["status", "--socket", "/nonexistent/tartand.sock"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (3, ""));
-    insta::assert_snapshot!(ran.stderr, @r#"error: cannot reach the agent at /nonexistent/tartand.sock: No such file or directory; is tartand running? start it with `systemctl start tartand` or specify its socket with --socket"#);
+    insta::assert_snapshot!(ran.stderr, @r#"error: cannot reach the agent at /nonexistent/tartand.sock: No such file or directory; is tartand running? start it with `systemctl start tartand`, or select another agent with --socket or --lab"#);
     let ran = tartan(&["--lab", "nosuchlab", "--node", "n2", "peers", "-o", "json"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (3, ""));
     assert!(ran.stderr.contains(" at /run/tartan-lab/nosuchlab/n2/tartand.sock: "), "{}", ran.stderr);

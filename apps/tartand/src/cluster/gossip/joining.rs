@@ -309,8 +309,7 @@ impl Joiner {
             }
             None => {
                 let addresses: Vec<String> = self.contacts.keys().map(ToString::to_string).collect();
-                let advice =
-                    "start its agent, allow UDP and TCP to that port, or correct `peers` in tartand.toml";
+                let advice = "check the address (`peers` in tartand.toml), start its agent, or allow UDP and TCP to that port";
                 format!("no member of the mesh answers at {}; {advice}", addresses.join(", "))
             }
         }

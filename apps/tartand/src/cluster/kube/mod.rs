@@ -268,7 +268,7 @@ impl ClusterBackend for KubeCluster {
             }
             Some(Edit::Delete(key)) => {
                 let word = key.kind.words().first().copied().unwrap_or_default();
-                format!("delete {} {} there: kubectl delete {word}", key.kind, key.name)
+                format!("delete {} {} there: kubectl delete {word} NAME", key.kind, key.name)
             }
         };
         Err(use_kubectl(&advice))

@@ -873,11 +873,11 @@ spec:
               namespaceSelector:
                 description: Selects the pods' namespaces. The default is all.
                 type: string
-                pattern: "^([^='\"]|==|!=|'[^']*'|\"[^\"]*\")*$"
+                pattern: "^([^='\"]|([=!]=\\s*)?('[^']*'|\"[^\"]*\"))*$"
               selector:
                 description: Selects the pods. The default is all.
                 type: string
-                pattern: "^([^='\"]|==|!=|'[^']*'|\"[^\"]*\")*$"
+                pattern: "^([^='\"]|([=!]=\\s*)?('[^']*'|\"[^\"]*\"))*$"
               destinations:
                 description: The selected address ranges. The default is everything outside the cluster.
                 type: array
@@ -888,7 +888,7 @@ spec:
               nodeSelector:
                 description: Selects the nodes that may be the gateway. The default is all.
                 type: string
-                pattern: "^([^='\"]|==|!=|'[^']*'|\"[^\"]*\")*$"
+                pattern: "^([^='\"]|([=!]=\\s*)?('[^']*'|\"[^\"]*\"))*$"
               addresses:
                 description: The source addresses, at most one in each family. The default is the active node's own.
                 type: array

@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use tartan_scenarios::{Lab, Probe, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -170,4 +171,18 @@ fn deleted_store_entries_are_restored() {
     }
     wait_until("the entries are back", WAIT_TIMEOUT, || entries() == before);
     lab.assert_full(2, &[]);
+}
+
+#[test]
+fn a_refused_pod_names_the_object_that_a_restarted_agent_cannot_read() {
+    let lab = Lab::up("t-unreadable", &["--nodes", "1", "--pods", "0"]);
+    lab.end_agent("n1", Signal::SIGTERM);
+    lab.write_entries(&[("network/default".into(), Some(b"not an object".to_vec()))]);
+    lab.start_agent("n1");
+    wait_until("the agent has read the store", WAIT_TIMEOUT, || {
+        lab.verb("n1", &["status", "-o", "json"]).stdout.contains("ObjectNotUnderstood")
+    });
+    let refused = lab.lab(&["pod", "add", "late", "--node", "n1"]);
+    let cause = refused.stderr.split_once("; the store: ").unwrap_or_default().1;
+    assert!(refused.code != 0 && cause.contains("default"), "{refused:?}");
 }

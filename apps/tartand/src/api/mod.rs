@@ -24,7 +24,7 @@ use tartan_api::mesh::PasswordTest;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{Action, Applied, LeaveResult};
 use tartan_decide::query;
-use tartan_model::{Authentication, NodeId, NodeName, Runtime};
+use tartan_model::{Authentication, DomainName, Family, NodeId, NodeName, Runtime};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_rpc::{Client, Handler};
 
@@ -228,7 +228,8 @@ impl SocketApi {
         if failure.code != FailureCode::TryAgain {
             return failure;
         }
-        let error = |view: &View<'_>| view.cluster.obstacle().map(str::to_owned);
+        let error =
+            |view: &View<'_>| view.cluster.obstacle(view.state.world().local.in_sync()).map(str::to_owned);
         let Ok(Some(error)) = self.inbox.ask(Needs::NOTHING, READ_BACK_TIMEOUT, error) else {
             return failure;
         };
@@ -317,16 +318,18 @@ impl SocketApi {
     fn explain_known(&self, asked: Explain) -> Result<Explanation, Failure> {
         let copy = asked.clone();
         let own = self.answer(Needs::NOTHING, move |view| Ok(view.service_targets(&copy)))?;
-        let (service, hint) = match asked.destination {
-            _ if own.is_some() => (own, None),
-            Party::Address(address) => match self.service_at(address, &asked) {
-                Err(Failure { code: FailureCode::Store, message }) => {
-                    let hint = format!("if {address} is a Service address, try again later: {message}");
-                    (None, Some(hint))
-                }
-                found => (found?, None),
-            },
-            Party::Node(_) | Party::Pod(_) | Party::Name(_) => (None, None),
+        let found = match &asked.destination {
+            _ if own.is_some() => Ok(own),
+            Party::Address(address) => self.service_at(*address, &asked),
+            Party::Name(name) => self.service_named(name, &asked),
+            Party::Node(_) | Party::Pod(_) => Ok(None),
+        };
+        let (service, hint) = match found {
+            Err(Failure { code: FailureCode::Store, message }) => (
+                None,
+                Some(format!("if {} is a Service address, try again later: {message}", asked.destination)),
+            ),
+            found => (found?, None),
         };
         let backends = Vec::from_iter(service.iter().flat_map(|it| &it.endpoints).map(SocketAddr::ip));
         let explain = move |view: &View<'_>, members: Option<&Members>| match &service {
@@ -397,6 +400,15 @@ impl SocketApi {
     fn service_at(&self, address: IpAddr, asked: &Explain) -> Result<Option<ServiceTargets>, Failure> {
         let is_known = self.answer(Needs::NOTHING, move |view| Ok(view.knows_address(address)))?;
         if is_known { Ok(None) } else { self.cluster.service_at(address, asked.protocol, asked.port) }
+    }
+
+    /// Returns the endpoints of the Service that a DNS name means, if it has a cluster IP.
+    fn service_named(&self, name: &DomainName, asked: &Explain) -> Result<Option<ServiceTargets>, Failure> {
+        let Some(service) = query::service_named(name) else { return Ok(None) };
+        let mut addresses = self.cluster.cluster_ips(&service)?;
+        addresses.retain(|address| asked.family.is_none_or(|family| family == Family::of(*address)));
+        let Some(address) = addresses.first() else { return Ok(None) };
+        self.service_at(*address, asked)
     }
 
     fn mesh(&self) -> Result<&dyn MeshControl, Failure> {

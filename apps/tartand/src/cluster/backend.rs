@@ -17,7 +17,9 @@ use tartan_api::rpc::Failure;
 use tartan_api::verb::{Action, ConditionRow, LeaveResult, ReleasedBlock};
 use tartan_decide::query::ServiceTargets;
 use tartan_decide::{Claim, Loan, Update};
-use tartan_model::{AttachmentKey, Cidr, Name, NetworkName, Node, NodeCondition, NodeId, ProtocolNumber};
+use tartan_model::{
+    AttachmentKey, Cidr, Name, NetworkName, Node, NodeCondition, NodeId, ObjectName, ProtocolNumber,
+};
 use tartan_objects::calico::IpPool;
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
@@ -326,6 +328,14 @@ pub trait ClusterBackend: Send + Sync {
     /// # Errors
     /// Fails if no object has that name, or if the store is unreachable.
     fn get(&self, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure>;
+
+    /// Returns the cluster IPs of a Service that another program, such as kube-proxy, may implement.
+    ///
+    /// # Errors
+    /// Fails if the store is unreachable.
+    fn cluster_ips(&self, _service: &ObjectName) -> Result<Vec<IpAddr>, Failure> {
+        Ok(Vec::new())
+    }
 
     /// Returns the endpoints behind a Service's address and port, or `None` if no Service has the address.
     ///

@@ -345,10 +345,12 @@ impl ClusterSync {
         self.backend.kind()
     }
 
-    /// Returns why the store is unavailable. An unreadable object comes first, because it keeps a starting agent from syncing.
-    pub(crate) fn obstacle(&self) -> Option<&str> {
-        let error = self.connection().err()?;
-        Some(self.unreadable.first().map_or(error, String::as_str))
+    /// Returns an unreadable object that keeps a starting agent from syncing, or else the store's connection error.
+    pub(crate) fn obstacle(&self, is_in_sync: bool) -> Option<&str> {
+        match self.unreadable.first() {
+            Some(reason) if !is_in_sync => Some(reason),
+            _ => self.connection().err(),
+        }
     }
 
     /// Returns `Ok` if the store is reachable, and otherwise the error message.

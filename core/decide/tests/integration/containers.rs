@@ -350,11 +350,14 @@ fn explain_resolves_names_of_containers_without_a_lookup() {
         assert_eq!(server(name).unwrap(), "10.0.0.3", "{name}");
     }
     // The container `mail` is in another network, so its name does not exist for the client.
-    for name in ["nobody.tartan", "mail.tartan", "web.shop.svc.cluster.local"] {
+    for name in ["nobody.tartan", "mail.tartan"] {
         let error = server(name).unwrap_err().to_string();
         assert!(error.contains("no Service or container"), "{name}: {error}");
     }
-    assert_eq!(server("both.example.com").unwrap(), "0.0.0.0");
+    // A Service without a cluster IP may be an alias of an outside server.
+    for name in ["both.example.com", "alias.shop.svc.cluster.local"] {
+        assert_eq!(server(name).unwrap(), "0.0.0.0", "{name}");
+    }
 }
 
 #[test]

@@ -178,6 +178,11 @@ fn explain_denies_a_service_if_kube_proxy_hides_the_allowed_client() {
         let explain = |client: &str| lab.verb("n2", &["explain", client, &format!("{address}:80")]);
         wait_until("the policy is known", SYNC_TIMEOUT, || explain("node:n2").code == 1);
         assert_eq!(explain("default/friend").code, 0);
+        for name in ["web.default:80", "web.default.svc.cluster.local:80"] {
+            let codes =
+                ["node:n2", "default/friend"].map(|client| lab.verb("n2", &["explain", client, name]).code);
+            assert_eq!(codes, [1, 0], "{name}");
+        }
 
         let rules = format!(
             "for chain in KUBE-SERVICES KUBE-SVC-WEB KUBE-MARK-MASQ; do iptables -t nat -N $chain; done

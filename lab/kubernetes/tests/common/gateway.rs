@@ -61,8 +61,10 @@ pub(crate) fn check_egress_gateway(cluster: &Shared) {
     let servers = Family::ALL.map(outside);
     let floating = FLOATING.map(|address| address.parse().unwrap());
     let namespace = cluster.namespace("pay");
-    let in_kubectl_syntax = cluster.apply(&gateway("app=one", &["n1"], &FLOATING).to_string());
-    assert!(format!("{:#}", in_kubectl_syntax.unwrap_err()).contains("spec.selector"));
+    for in_kubectl_syntax in ["app=one", "app==one", "app!=one"] {
+        let error = cluster.apply(&gateway(in_kubectl_syntax, &["n1"], &FLOATING).to_string()).unwrap_err();
+        assert!(format!("{error:#}").contains("spec.selector"), "{error:#}");
+    }
     let mut object = gateway("app in {'one', 'two'}", &["n1", "n2"], &FLOATING);
     object["spec"]["namespaceSelector"] = "kubernetes.io/metadata.name == 'pay'".into();
     cluster.apply(&object.to_string()).unwrap();

@@ -36,7 +36,7 @@ use anyhow::Context;
 use serde_json::Value;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, LeaveResult};
-use tartan_model::{NetworkName, ProtocolNumber};
+use tartan_model::{NetworkName, ObjectName, ProtocolNumber};
 use tartan_objects::apiserver::{ID_LABEL, NodeState, read};
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::{KubeClient, KubeConfig, KubeError};
@@ -209,6 +209,12 @@ impl ClusterBackend for KubeCluster {
         let Some(name) = name else { return Ok(objects) };
         let named: Vec<Object> = objects.into_iter().filter(|object| object.name() == name).collect();
         if named.is_empty() { Err(not_found(kind, name)) } else { Ok(named) }
+    }
+
+    fn cluster_ips(&self, name: &ObjectName) -> Result<Vec<IpAddr>, Failure> {
+        let services: Vec<Service> = self.client.list(&resources::services()).map_err(api_failure)?;
+        let service = services.into_iter().find(|service| service.name == *name);
+        Ok(service.map(|service| service.spec.addresses).unwrap_or_default())
     }
 
     /// Lists the Services on each call, because in most clusters the agent does not watch them.

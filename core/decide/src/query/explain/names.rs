@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use tartan_api::explain::{Explain, LookupState, Party};
 use tartan_lookups::Lookup;
-use tartan_model::{Cidr, DomainName, Family};
+use tartan_model::{Cidr, DomainName, Family, ObjectName};
 
 use super::routing::RoutingState;
 use super::trace::{Finding, Trace};
@@ -32,15 +32,9 @@ pub(super) fn pairs(
     if let Some((client, lookup)) = known.min_by_key(|(_, it)| (it.untrusted.is_some(), it.is_expired)) {
         return Ok(vec![(client, lookup.address)]);
     }
-    let in_zone = SERVICE_ZONES.iter().chain([&OWN_ZONE]).find_map(|zone| name.as_str().strip_suffix(zone));
     let mut is_in_cluster = false;
     for client in clients.iter().copied() {
-        let mut servers = cluster_addresses(world, in_zone.unwrap_or(name.as_str()), client);
-        if servers.is_empty()
-            && let Some((container, "all" | "healthy")) = in_zone.and_then(|it| it.rsplit_once('.'))
-        {
-            servers = cluster_addresses(world, container, client);
-        }
+        let mut servers = cluster_addresses(world, name, client);
         is_in_cluster |= !servers.is_empty();
         servers.retain(|server| Family::of(*server) == Family::of(client));
         if !servers.is_empty() {
@@ -48,7 +42,7 @@ pub(super) fn pairs(
         }
     }
     let Some(client) = clients.first().copied().filter(|_| !is_in_cluster) else { return Ok(Vec::new()) };
-    if in_zone.is_some() {
+    if name.as_str().ends_with(OWN_ZONE) {
         return Err(ExplainError::NoClusterName(name.clone()));
     }
     let samples = world.policy.rulebook().sample_addresses();
@@ -56,13 +50,33 @@ pub(super) fn pairs(
     Ok(Vec::from_iter(unmentioned.map(|server| (client, server))))
 }
 
-/// Returns the addresses of the Service, or else of the containers, that a name without its zone means to the client.
-fn cluster_addresses(world: &World, name: &str, client: IpAddr) -> Vec<IpAddr> {
-    let of_service = service_addresses(world, name, client);
-    if !of_service.is_empty() {
-        return of_service;
+/// Returns the Service that a DNS name would mean in Kubernetes.
+pub fn service_named(name: &DomainName) -> Option<ObjectName> {
+    let (service, namespace) = without_service_zone(name).unwrap_or(name.as_str()).split_once('.')?;
+    if namespace.contains('.') { None } else { format!("{namespace}/{service}").parse().ok() }
+}
+
+fn without_service_zone(name: &DomainName) -> Option<&str> {
+    SERVICE_ZONES.iter().find_map(|zone| name.as_str().strip_suffix(zone))
+}
+
+/// Returns the addresses of the Service, or else of the containers, that a name means to the client.
+fn cluster_addresses(world: &World, name: &DomainName, client: IpAddr) -> Vec<IpAddr> {
+    let of_containers =
+        |name: &str| dns::addresses_named(world, name, Some(client)).into_values().flatten().collect();
+    let of_either = |name: &str| {
+        let of_service = service_addresses(world, name, client);
+        if of_service.is_empty() { of_containers(name) } else { of_service }
+    };
+    let Some(in_zone) = name.as_str().strip_suffix(OWN_ZONE) else {
+        return of_either(without_service_zone(name).unwrap_or(name.as_str()));
+    };
+    let addresses = of_either(in_zone);
+    match in_zone.rsplit_once('.') {
+        Some((name, "all")) if addresses.is_empty() => of_containers(name),
+        Some((name, "healthy")) if addresses.is_empty() => of_either(name),
+        _ => addresses,
     }
-    dns::addresses_named(world, name, Some(client)).into_values().flatten().collect()
 }
 
 fn of_name(world: &World, client: IpAddr, name: &DomainName) -> Vec<Lookup> {
@@ -89,6 +103,11 @@ pub(super) fn look_up(world: &World, _: &dyn RoutingState, trace: &mut Trace) ->
         }
         trace.shown_server = best.is_none().then(|| Cidr::everything(Family::of(flow.server)).first());
     }
+    if pod.is_none() && asked.is_some() {
+        return Some(Finding::Hint(
+            "the client's lookups are unknown, because it is not a pod of this node".into(),
+        ));
+    }
     if is_of_pod {
         return asked.map(|name| {
             Finding::Hint(format!("{name} is a pod's name, and rules by name do not match pods"))
@@ -97,14 +116,16 @@ pub(super) fn look_up(world: &World, _: &dyn RoutingState, trace: &mut Trace) ->
     if let Some(failure) = failure {
         return Some(Finding::Hint(failure));
     }
-    if pod.is_none() && asked.is_some() {
-        return Some(Finding::Hint(
-            "the client's lookups are unknown, because it is not a pod of this node".into(),
-        ));
-    }
     let server = trace.name.as_ref().map_or_else(|| flow.server.to_string(), ToString::to_string);
     let (state, text) = match best {
         _ if sets.is_empty() && asked.is_none() => return None,
+        None if asked.as_ref().and_then(without_service_zone).is_some() => (
+            LookupState::NeverResolved,
+            format!(
+                "{server} has no cluster IP, and the pod has not looked it up, so it is taken for an outside server; \
+                 for a headless Service, specify one of its pods"
+            ),
+        ),
         None => (
             LookupState::NeverResolved,
             format!("the pod has never looked up {server}, or so long ago that it is forgotten"),

@@ -19,8 +19,12 @@ use super::Site;
 pub(super) const RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 254));
 const HOSTS: [&str; 2] = ["n1", "n2"];
 const PORT: u16 = 80;
+/// The servers' port that the policy opens to all clients.
+const OPEN_PORT: u16 = 81;
 const FAMILIES: [Family; 2] = [Family::Ipv4, Family::Ipv6];
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// The minimum number of packets in each established or denied flow.
+const MIN_PACKETS: u64 = 1500;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The numbers of two outside servers: one that the callers look up before the upgrade, and one that they never look up.
 const KNOWN_SERVER: u32 = 1;
@@ -77,8 +81,12 @@ impl Traffic {
         super::run(&site.hosts[0], "create_policy");
         site.on_both("add_pod stranger other");
         for host in &site.hosts {
+            let stranger = host.path("/run/netns/stranger");
             for to in server_pods(site) {
-                self.denied.push(Probe::start(&host.path("/run/netns/stranger"), to, PROBE_INTERVAL));
+                wait_until("the stranger reaches the open port", WAIT_TIMEOUT, || {
+                    inside(&stranger, || is_echoed(SocketAddr::new(to, OPEN_PORT), DENIED_TIMEOUT))
+                });
+                self.denied.push(Probe::start(&stranger, to, PROBE_INTERVAL));
             }
         }
     }
@@ -140,12 +148,12 @@ impl Traffic {
     pub(super) fn assert_none_lost(self) -> u64 {
         let mut sent = Load::assert_none_failed(self.new);
         for probe in self.established {
-            let outcome = probe.finish();
+            let outcome = probe.finish_after(MIN_PACKETS);
             assert!(outcome.lost.is_empty(), "{outcome:?}");
             sent += outcome.sent;
         }
         for probe in self.denied {
-            let outcome = probe.finish();
+            let outcome = probe.finish_after(MIN_PACKETS);
             assert_eq!(outcome.lost.len() as u64, outcome.sent, "a denied probe got a reply");
         }
         sent

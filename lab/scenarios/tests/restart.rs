@@ -135,10 +135,10 @@ fn apply_and_wait_returns_when_every_live_agent_has_it() {
     let run = apply(9020);
     assert!(run.code == 1 && run.stderr.contains("n3: its agent does not answer"), "{run:?}");
     lab.lab(&["fault", "clear"]).ok();
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(lab.agent("n2")), nix::sys::signal::Signal::SIGSTOP)
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(lab.agent("n2")), Signal::SIGSTOP)
         .expect("the agent is there");
     let run = apply(9021);
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(lab.agent("n2")), nix::sys::signal::Signal::SIGCONT)
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(lab.agent("n2")), Signal::SIGCONT)
         .expect("the agent is there");
     assert_eq!(run.code, 1, "{run:?}");
     assert!(run.stderr.contains("n2: its agent does not answer"), "{run:?}");

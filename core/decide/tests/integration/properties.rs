@@ -13,7 +13,7 @@ use tartan_model::{AttachmentKey, Cidr, Endpoint, IfName, NetworkName};
 use tartan_objects::network::Network;
 
 use crate::generators::*;
-use crate::service_generators::{is_from_kubernetes, service_sequence};
+use crate::service_generators::service_sequence;
 
 fn all_decisions(world: &World) -> BTreeMap<Scope, Decision> {
     let all = world.scopes().into_iter().map(|scope| (scope.clone(), world.decide(&scope)));
@@ -28,18 +28,18 @@ fn assigned_addresses(world: &World) -> Vec<IpAddr> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
+    /// Like the agent, this decides only at the end of a batch, which reports the Services that its updates affect.
     #[test]
     fn deciding_dirty_scopes_equals_deciding_all_scopes(updates in prop_oneof![2 => update_sequence(40), 1 => service_sequence(30)], batch in 1usize..4) {
         let mut world = world();
         let mut cached: BTreeMap<Scope, Decision> = all_decisions(&world);
-        for (at, update) in updates.into_iter().enumerate() {
-            // Only the end of a batch reports the Services that Kubernetes has changed.
-            let ends_batch = at % batch == 0 || is_from_kubernetes(&update);
-            let Ok(mut effects) = world.apply(update) else { continue };
-            if ends_batch {
-                effects.dirty.extend(world.finish_batch().dirty);
+        for batch in updates.chunks(batch) {
+            let mut dirty = BTreeSet::new();
+            for update in batch {
+                dirty.extend(world.apply(update.clone()).unwrap_or_default().dirty);
             }
-            for scope in effects.dirty {
+            dirty.extend(world.finish_batch().dirty);
+            for scope in dirty {
                 match world.decide(&scope) {
                     decision if decision == Decision::default() => { cached.remove(&scope); }
                     decision => { cached.insert(scope, decision); }

@@ -47,7 +47,7 @@ pub(crate) fn service_sequence(limit: usize) -> impl Strategy<Value = Vec<Update
     })
 }
 
-pub(crate) fn is_from_kubernetes(update: &Update) -> bool {
+fn is_from_kubernetes(update: &Update) -> bool {
     matches!(update, Update::Services(ServiceUpdate::Service(..) | ServiceUpdate::Slice(..)))
 }
 

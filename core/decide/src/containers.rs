@@ -1,12 +1,14 @@
 //! Support for Docker and podman containers: the subnets of the Docker network, options of interfaces, and labels that arrive late.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use tartan_model::{
-    AttachmentKey, Cidr, Container, Direction, Endpoint, Family, OtherNetworks, PodName, Pool, PoolAccess,
-    Runtime,
+    AttachmentKey, Cidr, Container, Direction, Endpoint, Family, KEEP_CLIENT_LABEL, OtherNetworks, PodName,
+    Pool, PoolAccess, Runtime, SERVICE_LABEL, SERVICE_NETWORK_LABEL, SERVICE_PORTS_LABEL,
 };
+use tartan_objects::istio::PROXY_LABEL;
+use tartan_objects::label::POD_NAME_LABEL;
 use tartan_objects::network::Network;
 
 use crate::ipam::request::has_pool;
@@ -16,6 +18,16 @@ use crate::{Condition, Refused, World};
 
 /// The ClusterNetwork behind the Docker network `tartan`.
 const DOCKER_NETWORK: &str = "default";
+
+const LABEL_PREFIX: &str = "tartan.dev/";
+const KNOWN_LABELS: [&str; 6] = [
+    SERVICE_LABEL,
+    SERVICE_PORTS_LABEL,
+    KEEP_CLIENT_LABEL,
+    SERVICE_NETWORK_LABEL,
+    POD_NAME_LABEL,
+    PROXY_LABEL,
+];
 
 /// Returns the network that has a pool equal to this subnet.
 ///
@@ -63,6 +75,21 @@ pub fn bypassing_containers(world: &World) -> BTreeSet<&PodName> {
             world.policy.engine().identities_of(&EndpointId::pod(world.local.id(), &endpoint.key));
         if identities.iter().any(Option::is_some) || world.gateways.of_interface(&endpoint.key).is_some() {
             found.insert(&endpoint.pod);
+        }
+    }
+    found
+}
+
+/// Returns each label that has Tartan's prefix but no meaning, with the containers of this node that set it themselves.
+pub fn unknown_labels(world: &World) -> BTreeMap<&str, BTreeSet<&PodName>> {
+    let mut found: BTreeMap<&str, BTreeSet<&PodName>> = BTreeMap::new();
+    for endpoint in world.workloads.in_service() {
+        let Some(container) = &endpoint.container else { continue };
+        for key in endpoint.labels.keys() {
+            let is_unknown = key.starts_with(LABEL_PREFIX) && !KNOWN_LABELS.contains(&key.as_str());
+            if is_unknown && !container.role.inherited.contains(key) {
+                found.entry(key).or_default().insert(&endpoint.pod);
+            }
         }
     }
     found

@@ -28,7 +28,9 @@ pub use crate::bgp::{
     bgp_blocks_of, bgp_peers, bgp_prefixes, bgp_speaker, has_bgp_failover, learned_route_context,
     routers_off_uplink,
 };
-pub use crate::containers::{awaits_labels, bypassing_containers, docker_subnets, subnet_network};
+pub use crate::containers::{
+    awaits_labels, bypassing_containers, docker_subnets, subnet_network, unknown_labels,
+};
 pub use crate::decide::decide;
 pub use crate::dns::{
     NameClient, NamedContainer, ProjectServices, SharedName, address_owner, addresses_named,

@@ -3,8 +3,8 @@
 use anyhow::Result;
 use tartan_api::gateways::GatewayRow;
 use tartan_api::rpc::{Failure, FailureCode, Request};
-use tartan_api::verb::NodeRow;
-use tartan_model::{Name, NameError, NetworkName};
+use tartan_api::verb::{NodeRow, Status};
+use tartan_model::{Code, Name, NameError, NetworkName};
 use tartan_objects::object::{Object, ObjectKind};
 
 use crate::client::agent::{Agent, is_not_found};
@@ -48,6 +48,9 @@ pub(crate) fn run(
     let name = name.map(|name| checked_name(kind, name, namespace)).transpose()?;
     let agent = agent(shared)?;
     let found = objects(&agent, kind, name.as_deref(), namespace);
+    if found.as_ref().err().is_none_or(is_not_found) {
+        warn_about_unreadable(&agent, kind);
+    }
     let is_wanted = |full: &str| match &name {
         Some(name) => name == full,
         None => is_in(kind, full, namespace),
@@ -84,6 +87,17 @@ pub(crate) fn run(
     }
     let objects = found.map_err(|error| suggesting(error, &agent, kind, name.as_deref()))?;
     show_objects(shared, &objects, || table::objects(kind, &objects))
+}
+
+/// Warns about the objects that the list omits: Kubernetes may store objects that Tartan cannot read.
+fn warn_about_unreadable(agent: &Agent, kind: ObjectKind) {
+    let Ok(status) = agent.ask::<Status>(&Request::Status) else { return };
+    let codes = [Code::ObjectNotUnderstood, Code::UnusedObjectNotUnderstood].map(Code::as_str);
+    for condition in status.conditions {
+        if codes.contains(&condition.code.as_str()) && condition.message.starts_with(&format!("{kind} ")) {
+            say(format_args!("warning: {}", condition.message));
+        }
+    }
 }
 
 /// Adds the closest name to an error about an object that does not exist.

@@ -153,9 +153,11 @@ pub(super) fn cause_of_silence(path: Path, carrier: Option<Carrier>, host_answer
             carrier => format!("a firewall blocks {carrier}"),
         },
     );
-    let agent = if path.properties().is_userspace { ", or its agent is down" } else { "" };
+    // A kernel path outlives the agent, but not a reboot.
+    let agent =
+        if path.properties().is_userspace { "is down" } else { "has not started since the node booted" };
     match host_answers {
-        Some(true) => format!(", but the node answers ping: {blocked}{agent}"),
+        Some(true) => format!(", but the node answers ping: {blocked}, or its agent {agent}"),
         Some(false) => ", and the node does not answer ping either: it is down, or the link is cut".into(),
         None => format!(": the node is down, or {blocked}"),
     }

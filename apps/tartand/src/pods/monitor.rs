@@ -28,6 +28,14 @@ impl Monitored for Pods {
             Code::ServiceNotServed,
             docker.ignored_labels.iter().chain(&runtimes.podman_ignored_labels),
         );
+        for (label, pods) in query::unknown_labels(cx.world) {
+            let message = format!(
+                "the label {} of {} is unknown, and has no effect; check its spelling",
+                label.escape_debug(),
+                pod_names(pods.into_iter())
+            );
+            out.add(Code::ServiceNotServed, message);
+        }
         for query::SharedName { name, projects } in query::shared_names(cx.world, &docker.projects) {
             let message = format!(
                 "the Compose projects {} share the name {name}, so a client may reach the wrong one; use {name}.PROJECT, or a \

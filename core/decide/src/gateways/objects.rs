@@ -30,6 +30,13 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
+    /// Returns a warning if replies to the gateway's addresses depend on static routes.
+    pub(crate) fn routing_warning(&self) -> Option<&'static str> {
+        let warning = "no candidate has its addresses in its subnet or has a BGP router, so they need static routes and \
+                       cannot move; choose addresses in the nodes' subnet, or add a BGPPeer";
+        (self.fault.is_none() && !self.is_announced).then_some(warning)
+    }
+
     /// Returns the address with which this node serves the gateway's pods in a family.
     pub(crate) fn source(&self, family: Family) -> Option<IpAddr> {
         self.sources.iter().copied().find(|source| Family::of(*source) == family)

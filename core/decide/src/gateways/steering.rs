@@ -191,9 +191,7 @@ impl<'a> Builder<'a> {
                     reason,
                     super::choice::has_local_pods(world, gateway),
                 ));
-            } else if !gateway.is_announced {
-                let reason = "no candidate has its addresses in its subnet or has a BGP router, so they need static \
-                              routes and cannot move; choose addresses in the nodes' subnet, or add a BGPPeer";
+            } else if let Some(reason) = gateway.routing_warning() {
                 conditions.push(Condition::GatewayWarning { gateway: name(), reason: reason.into() });
             }
         }

@@ -305,7 +305,8 @@ pub fn report_gateways(world: &World) -> Vec<GatewayRow> {
     world.gateways.all().iter().map(row).collect()
 }
 
-/// Describes the pods whose source address or selected destinations differ between two states of the cluster.
+/// Describes the pods whose source address or selected destinations differ between two states of the cluster, and the new or
+/// changed gateways that apply to no pod.
 pub fn source_changes(before: &World, after: &World) -> Vec<String> {
     let [old, new] = [before, after].map(|world| {
         let texts: BTreeMap<&Name, String> =
@@ -324,7 +325,15 @@ pub fn source_changes(before: &World, after: &World) -> Vec<String> {
         let [old, new] = texts.map(|text| text.map_or("no gateway", String::as_str));
         format!("source of {}: {old} -> {new}", Names::first(20, pods.iter()))
     };
-    changes.into_iter().map(line).collect()
+    let mut lines: Vec<String> = changes.into_iter().map(line).collect();
+    let used: BTreeSet<&Name> = selected_pods(after).into_values().map(|gateway| &gateway.name).collect();
+    for Gateway { name, spec, .. } in after.gateways.all() {
+        let is_unchanged = before.gateways.all().iter().any(|old| old.name == *name && old.spec == *spec);
+        if !is_unchanged && !used.contains(name) {
+            lines.push(format!("EgressGateway {name} applies to no running pod"));
+        }
+    }
+    lines
 }
 
 fn describe(world: &World, gateway: &Gateway) -> String {

@@ -6,26 +6,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_model::{
-    Feature, KEEP_CLIENT_LABEL, NetworkName, PodName, SERVICE_LABEL, SERVICE_NETWORK_LABEL,
-    SERVICE_PORTS_LABEL, ServiceDeclaration, ServiceRole, ServiceState,
+    Feature, NetworkName, PodName, SERVICE_LABEL, ServiceDeclaration, ServiceRole, ServiceState,
 };
 use tartan_objects::core_v1::NamedPort;
-use tartan_objects::istio::PROXY_LABEL;
-use tartan_objects::label::{Labels, POD_NAME_LABEL};
+use tartan_objects::label::Labels;
 use tartan_objects::policy::Ports;
 use tartan_services::{Endpoint, EndpointGroup, EndpointPort, EndpointSlice, Readiness, Service};
 
 use crate::{Phase, World};
-
-const LABEL_PREFIX: &str = "tartan.dev/";
-const KNOWN_LABELS: [&str; 6] = [
-    SERVICE_LABEL,
-    SERVICE_PORTS_LABEL,
-    KEEP_CLIENT_LABEL,
-    SERVICE_NETWORK_LABEL,
-    POD_NAME_LABEL,
-    PROXY_LABEL,
-];
 
 /// A pod or container with one of its interfaces.
 #[derive(Clone)]
@@ -135,13 +123,6 @@ impl Member<'_> {
             None if key == SERVICE_LABEL => Some(&self.declaration.as_ref()?.name),
             None => None,
         }
-    }
-
-    /// Returns one of the member's own labels that has Tartan's prefix, but no meaning.
-    pub(super) fn unknown_label(&self) -> Option<&str> {
-        let (labels, _) = self.labels.as_ref()?;
-        let is_unknown = |key: &&str| key.starts_with(LABEL_PREFIX) && !KNOWN_LABELS.contains(key);
-        labels.keys().map(|key| key.as_str()).filter(is_unknown).find(|key| self.own_label(key).is_some())
     }
 
     pub(super) fn is_same_container(&self, other: &Member<'_>) -> bool {

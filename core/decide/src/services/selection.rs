@@ -26,7 +26,6 @@ impl<'a> Selection<'a> {
         let members = candidates.iter().copied().filter(is_selected).collect();
         let mut selection = Selection { members, problems: Vec::new() };
         if is_declared {
-            selection.report_unknown_label();
             selection.keep_same_labels(service);
         }
         selection.keep_chosen_networks(service);
@@ -43,14 +42,6 @@ impl<'a> Selection<'a> {
             ));
         }
         selection
-    }
-
-    fn report_unknown_label(&mut self) {
-        if let Some((member, label)) = self.members.iter().find_map(|it| Some((it, it.unknown_label()?))) {
-            self.problems.push(format!(
-                "the label {label} of {member} is unknown, and has no effect; check its spelling"
-            ));
-        }
     }
 
     fn keep_same_labels(&mut self, service: &Service) {

@@ -355,8 +355,22 @@ fn explain_resolves_names_of_containers_without_a_lookup() {
         assert!(error.contains("no Service or container"), "{name}: {error}");
     }
     // A Service without a cluster IP may be an alias of an outside server.
-    for name in ["both.example.com", "alias.shop.svc.cluster.local"] {
+    for name in ["both.example.com", "both.svc.example.com", "alias.shop.svc.cluster.local"] {
         assert_eq!(server(name).unwrap(), "0.0.0.0", "{name}");
+    }
+}
+
+#[test]
+fn names_of_services_are_recognized_in_any_cluster_domain() {
+    let service = |name: &str| query::service_named(&name.parse().unwrap()).map(|it| it.to_string());
+    for name in ["web.shop", "web.shop.svc", "web.shop.svc.cluster.local", "web.shop.svc.k8s.example.com"] {
+        assert_eq!(service(name).as_deref(), Some("shop/web"), "{name}");
+    }
+    for name in ["web.svc", "web.svc.svc", "web.svc.svc.cluster.local"] {
+        assert_eq!(service(name).as_deref(), Some("svc/web"), "{name}");
+    }
+    for name in ["web", "web.shop.example.com", "web.svc.example.com", "web-0.web.shop.svc.cluster.local"] {
+        assert_eq!(service(name), None, "{name}");
     }
 }
 

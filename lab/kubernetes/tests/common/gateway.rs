@@ -56,6 +56,18 @@ fn set_cable(cluster: &Shared, node: &str, state: &str) {
     run(Command::new("ip").args(["-n", &wire, "link", "set", &port, state])).unwrap();
 }
 
+/// The API server accepts a selector with a missing quote.
+fn check_unreadable_gateway(cluster: &Shared) {
+    let mut object = gateway("app == 'one", &["n1"], &FLOATING);
+    object["metadata"]["name"] = "typo".into();
+    cluster.apply(&object.to_string()).unwrap();
+    let _restore = Restore(|| drop(cluster.kubectl(&["delete", "egressgateway", "typo"])));
+    wait_until("`get` names the gateway that it omits", Duration::from_secs(30), || {
+        let output = cluster.control().kubectl(&["tartan", "get", "egressgateways"]).output().unwrap();
+        String::from_utf8_lossy(&output.stderr).contains("warning: EgressGateway typo is invalid")
+    });
+}
+
 pub(crate) fn check_egress_gateway(cluster: &Shared) {
     serve_sources(&Path::new(tartan_kernel::netns::DIRECTORY).join(cluster.name().netns("outside")), PORT);
     let servers = Family::ALL.map(outside);
@@ -65,6 +77,7 @@ pub(crate) fn check_egress_gateway(cluster: &Shared) {
         let error = cluster.apply(&gateway(in_kubectl_syntax, &["n1"], &FLOATING).to_string()).unwrap_err();
         assert!(format!("{error:#}").contains("spec.selector"), "{error:#}");
     }
+    check_unreadable_gateway(cluster);
     let mut object = gateway("app in {'one', 'two'}", &["n1", "n2"], &FLOATING);
     object["spec"]["namespaceSelector"] = "kubernetes.io/metadata.name == 'pay'".into();
     cluster.apply(&object.to_string()).unwrap();

@@ -78,9 +78,15 @@ fn labels_are_never_ignored_silently(hosts: &mut Hosts) {
     let proxy = "--name proxy --network own --network tartan -l tartan.dev/keep-client-address=true";
     hosts.run("n1", &server(&format!("{proxy} -l tartan.dev/service=edge -l tartan.dev/ports=8080:80")));
     hosts.wait_for("n1", &status_has("proxy on n1 to external clients may be lost"));
-    let misspelled = "--name typo --network tartan -l tartan.dev/keep-client-adress=true";
-    hosts.run("n1", &server(&format!("{misspelled} {}", service("typed"))));
-    hosts.wait_for("n1", &status_has("tartan.dev/keep-client-adress of default/typo on n1 is unknown"));
+    hosts.run(
+        "n1",
+        &server(
+            "--name typo --network tartan -l tartan.dev/servce=typed -l tartan.dev/keep-client-adress=true",
+        ),
+    );
+    for label in ["servce", "keep-client-adress"] {
+        hosts.wait_for("n1", &status_has(&format!("tartan.dev/{label} of default/typo is unknown")));
+    }
     hosts.run("n1", "docker rm -f outside twice proxy typo");
     hosts.run("n1", &server(&format!("{twice} -l tartan.dev/service-network=tartan")));
     hosts.wait_for("n1", &fetch("web", "double"));

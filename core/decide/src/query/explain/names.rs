@@ -15,8 +15,6 @@ use crate::{World, addresses, dns};
 
 /// The suffix of the names that Tartan's DNS server answers.
 const OWN_ZONE: &str = ".tartan";
-/// The suffixes of a Service's name in Kubernetes, with the default cluster domain.
-const SERVICE_ZONES: [&str; 2] = [".svc.cluster.local", ".svc"];
 
 /// Returns the (client, server) address pairs for a name. The server is the address that the client has looked up. Without a
 /// lookup, it is the Service or the containers of that name, or else an address which no rule mentions.
@@ -56,8 +54,13 @@ pub fn service_named(name: &DomainName) -> Option<ObjectName> {
     if namespace.contains('.') { None } else { format!("{namespace}/{service}").parse().ok() }
 }
 
+/// Returns the `NAME.NAMESPACE` of `NAME.NAMESPACE.svc`, which any domain may follow: only the kubelet knows the cluster's.
 fn without_service_zone(name: &DomainName) -> Option<&str> {
-    SERVICE_ZONES.iter().find_map(|zone| name.as_str().strip_suffix(zone))
+    let start = match name.as_str().rsplit_once(".svc.") {
+        Some((start, _)) if start.contains('.') => start,
+        _ => name.as_str().strip_suffix(".svc")?,
+    };
+    start.contains('.').then_some(start)
 }
 
 /// Returns the addresses of the Service, or else of the containers, that a name means to the client.

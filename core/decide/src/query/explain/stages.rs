@@ -16,13 +16,14 @@ use crate::{World, addresses, segment};
 /// A stage may translate the trace's flow, and returns what it has found.
 pub(super) type Stage = fn(&World, &dyn RoutingState, &mut Trace) -> Option<Finding>;
 
-pub(super) const STAGES: [Stage; 10] = [
+pub(super) const STAGES: [Stage; 11] = [
     translate_destination,
     group_address,
     isolate,
     super::names::look_up,
     evaluate_policies,
     translate_source,
+    route_replies,
     find_path,
     obstacle,
     doubt,
@@ -80,6 +81,16 @@ fn translate_source(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> O
     }
     let seen = world.visible_client(trace.flow.client, trace.flow.server);
     (seen != trace.flow.client).then_some(Finding::Masqueraded(seen))
+}
+
+/// Warns if nothing announces the address of the connection's egress gateway.
+fn route_replies(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
+    if trace.is_denied() {
+        return None;
+    }
+    let name = departure(world, trace.flow.client, trace.flow.server)?.gateway;
+    let gateway = world.gateways.all().iter().find(|gateway| gateway.name == *name)?;
+    Some(Finding::Hint(format!("EgressGateway {name}: {}", gateway.routing_warning()?)))
 }
 
 fn find_path(world: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {

@@ -40,6 +40,11 @@ fn commands_agree_with_packets_from_creation_to_deletion() {
     assert!(refused.code != 0 && refused.stderr.contains("belongs to node n3"), "{refused:?}");
     let plan = with_file(&testbed, "plan", &gateway(&["n2"], &FLOATING)).stdout;
     assert!(plan.contains("source of default/pay1, default/pay3: no gateway -> 172.30.201.1"), "{plan}");
+    assert!(!plan.contains("applies to no running pod"), "{plan}");
+    let mut misspelled = gateway(&["n2"], &FLOATING);
+    misspelled["spec"]["selector"] = "app == 'pya'".into();
+    let plan = with_file(&testbed, "plan", &misspelled).stdout;
+    assert!(plan.contains("EgressGateway bank applies to no running pod"), "{plan}");
 
     testbed.set_gateway(&["n2"], &FLOATING);
     testbed.wait_for_sources(&pay3, FLOATING);
@@ -61,6 +66,12 @@ fn commands_agree_with_packets_from_creation_to_deletion() {
     }
     lab.verb("n1", &["delete", "networkpolicy", "shut"]).ok();
     testbed.wait_for_sources(&pay3, FLOATING);
+
+    assert!(!explain(&testbed, Family::Ipv4).stdout.contains("static routes"));
+    with_file(&testbed, "apply", &gateway(&["n2"], &["203.0.113.77"])).ok();
+    wait_until("explain warns that nothing announces the address", TIMEOUT, || {
+        explain(&testbed, Family::Ipv4).stdout.contains("static routes")
+    });
 
     with_file(&testbed, "apply", &gateway(&["absent"], &FLOATING)).ok();
     wait_until("the missing gateway is reported", TIMEOUT, || {

@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use anyhow::{Context, Result, bail};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount, umount};
+use nix::sys::stat::{major, minor};
 use tartan_kernel::netns;
 
 use crate::names::{DIRECTORY, LabName};
@@ -122,19 +124,25 @@ fn is_empty(folder: &Path) -> Result<bool> {
     Ok(fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?.next().is_none())
 }
 
-/// Returns the source of the topmost mount at `path`, or `None` if `path` is not a mount point.
+/// Returns the source of the topmost mount at `path`, or `None` if `path` is not a mount point. The kernel also lists mounts
+/// that a later mount on a parent directory hides, so the device must match too.
 fn mount_source(path: &Path) -> Result<Option<String>> {
+    let device = match fs::metadata(path) {
+        Ok(found) => format!("{}:{}", major(found.dev()), minor(found.dev())),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
+    };
     let mounts = fs::read_to_string("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
-    Ok(mounts.lines().filter_map(|line| source_at(line, path)).next_back())
+    Ok(mounts.lines().filter_map(|line| source_at(line, &device, path)).next_back())
 }
 
-/// Returns the mount source from a mountinfo line if its mount point is `path`. The mount point is the fifth field, and the
-/// source is the second field after the " - " separator (proc_pid_mountinfo(5)).
-fn source_at(line: &str, path: &Path) -> Option<String> {
+/// Returns the mount source from a mountinfo line that mounts `device` at `path`. These are the third and the fifth field, and
+/// the source is the second field after the " - " separator (proc_pid_mountinfo(5)).
+fn source_at(line: &str, device: &str, path: &Path) -> Option<String> {
     let (mount, file_system) = line.split_once(" - ")?;
-    let point = mount.split(' ').nth(4)?;
+    let fields: Vec<&str> = mount.split(' ').collect();
     let source = file_system.split(' ').nth(1)?;
-    (Path::new(point) == path).then(|| source.to_owned())
+    (*fields.get(2)? == device && Path::new(fields.get(4)?) == path).then(|| source.to_owned())
 }
 
 #[cfg(test)]
@@ -142,10 +150,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_source_requires_exact_mount_point() {
+    fn mount_source_requires_exact_mount_point_and_device() {
         let line = "58 22 0:41 / /run/netns rw,nosuid shared:7 - tmpfs tartan-lab rw,size=1024k";
-        assert_eq!(source_at(line, Path::new("/run/netns")).as_deref(), Some("tartan-lab"));
-        assert_eq!(source_at(line, Path::new("/run")), None);
-        assert_eq!(source_at("garbage", Path::new("/run")), None);
+        assert_eq!(source_at(line, "0:41", Path::new("/run/netns")).as_deref(), Some("tartan-lab"));
+        assert_eq!(source_at(line, "0:52", Path::new("/run/netns")), None);
+        assert_eq!(source_at(line, "0:41", Path::new("/run")), None);
+        assert_eq!(source_at("garbage", "0:41", Path::new("/run")), None);
     }
 }

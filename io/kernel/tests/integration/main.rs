@@ -14,6 +14,7 @@ mod docker;
 mod echo;
 mod egress;
 mod feature_table;
+mod listing;
 mod netns;
 mod next_hops;
 mod nftables;

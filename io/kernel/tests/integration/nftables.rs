@@ -11,6 +11,7 @@ use tartan_kernel::Kernel;
 use tartan_model::{Attachment, Cidr, Mac, Vni};
 
 use crate::common::{Scratch, ifname, veth};
+use crate::listing::canonical;
 
 fn ruleset() -> Row {
     Row::Ruleset(Ruleset::of(Parts::default()))
@@ -106,7 +107,7 @@ fn ruleset_matches_snapshot() {
     assert_eq!(answers, [Ok(())]);
     let (listed, text) = nft(&scratch, &["list", "ruleset"]);
     assert!(listed, "{text}");
-    insta::assert_snapshot!(text);
+    insta::assert_snapshot!(canonical(&text));
 }
 
 /// Also checks that `nft` can list the optional parts of the ruleset and the interval sets.

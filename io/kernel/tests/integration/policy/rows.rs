@@ -17,6 +17,7 @@ use super::fixtures::{
     table_with_stages, uniform_peers,
 };
 use crate::common::{Scratch, apply_ok, change, remove};
+use crate::listing::canonical;
 
 /// Returns the rows for pod policies, including boundary values for addresses, ports and IDs.
 fn all() -> Vec<Row> {
@@ -264,7 +265,7 @@ fn host_endpoint_rows_round_trip() {
     assert!(listed, "{text}");
     // Skip the first line, which may name the program that owns the table.
     let (_, inside) = text.split_once('\n').unwrap();
-    insta::assert_snapshot!(inside);
+    insta::assert_snapshot!(canonical(inside));
     follow(&mut kernel, &mut host);
     let mut left = with_hosts();
     while let Some(row) = left.pop() {
@@ -374,7 +375,7 @@ fn table_matches_snapshot() {
     apply_ok(&mut scratch.kernel(), &create_all(&rows));
     let (listed, text) = nft(&scratch, &["list", "table", "inet", "tartan-policy"]);
     assert!(listed, "{text}");
-    insta::assert_snapshot!(text);
+    insta::assert_snapshot!(canonical(&text));
     // nft 1.0.6 reads freed memory when it prints a table's only flag as JSON (`table_flags_json`).
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();

@@ -31,6 +31,18 @@ impl Pins {
         Pins { folder: given.unwrap_or_else(|| own.clone()), own }
     }
 
+    /// Returns true if a file system for pins that this process mounts outlives it. It does not in a container, under
+    /// `ip netns exec`, or in a service with private mounts, although the node's network remains. Compares mount IDs with those
+    /// of PID 1, because mount IDs are unique across namespaces (proc_pid_mountinfo(5)).
+    pub fn can_mount() -> bool {
+        let first_mount = |process: &str| {
+            let mounts = fs::read_to_string(format!("/proc/{process}/mountinfo")).ok()?;
+            mounts.split(' ').next().map(str::to_owned)
+        };
+        let ours = first_mount("self");
+        !is_in_container() && ours.is_some() && ours == first_mount("1")
+    }
+
     /// Returns the directory that holds the pins.
     pub fn folder(&self) -> &Path {
         &self.folder
@@ -85,7 +97,7 @@ impl Pins {
             }
             return fs::DirBuilder::new().mode(0o700).create(&self.folder).map_err(refused);
         }
-        if !mounts_outlive_process() {
+        if !Pins::can_mount() {
             return Err(BpfError::Private);
         }
         fs::create_dir_all(&self.folder).map_err(refused)?;
@@ -118,18 +130,6 @@ fn is_ours(name: &OsStr) -> bool {
         AT_INPUT.iter().any(|(name, _)| *name == program) && id.parse::<u32>().is_ok()
     };
     name == DENIED || name.rsplit_once('-').is_some_and(is_program)
-}
-
-/// Returns true if mounts made by this process outlive it. They do not in a container, under `ip netns exec`, or in a service
-/// with private mounts, although the node's network remains. Compares mount IDs with those of PID 1, because mount IDs are
-/// unique across namespaces (proc_pid_mountinfo(5)).
-fn mounts_outlive_process() -> bool {
-    let first_mount = |process: &str| {
-        let mounts = fs::read_to_string(format!("/proc/{process}/mountinfo")).ok()?;
-        mounts.split(' ').next().map(str::to_owned)
-    };
-    let ours = first_mount("self");
-    !is_in_container() && ours.is_some() && ours == first_mount("1")
 }
 
 fn is_in_container() -> bool {

@@ -132,7 +132,11 @@ impl Lab {
 
     /// Runs `tartan lab` with these arguments on this lab.
     pub fn lab(&self, args: &[&str]) -> Run {
-        self.tartan(["lab", "--name", &self.name].iter().chain(args))
+        let run = self.tartan(["lab", "--name", &self.name].iter().chain(args));
+        if matches!(args, ["up", ..] | ["pod", "add", ..]) {
+            crate::guards::note_new_pod();
+        }
+        run
     }
 
     /// Runs a `tartan` subcommand against a node's agent.

@@ -22,6 +22,7 @@ pub fn add_pods(lab: &Lab, pods: &[&str]) {
         let label = format!("app={name}");
         lab.lab(&["pod", "add", name, "--node", node, "-l", &label]).ok();
     }
+    crate::wait_for_pod_qdiscs();
 }
 
 /// Applies objects, and waits until every agent has programmed them into the kernel.

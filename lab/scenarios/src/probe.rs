@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::{Lab, inside};
+use crate::{Lab, inside, wait_for_pod_qdiscs};
 
 /// The UDP port on which the target replies.
 pub(crate) const PORT: u16 = 80;
@@ -49,6 +49,7 @@ impl Probe {
     /// Starts sending a datagram to a pod's responder every `interval`, from the network namespace `from`. If the thread is not
     /// scheduled in time, it sends the overdue datagrams in a burst.
     pub fn start(from: &Path, to: IpAddr, interval: Duration) -> Probe {
+        wait_for_pod_qdiscs();
         let end = Arc::new(AtomicU64::new(u64::MAX));
         let any: IpAddr = if to.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
         let socket = inside(from, || UdpSocket::bind((any, 0))).expect("a socket");

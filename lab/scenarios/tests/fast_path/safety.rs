@@ -217,6 +217,9 @@ fn qdiscs_and_filters_on_the_vxlan_device_hold() {
 
 #[test]
 fn a_pods_link_with_other_classifiers_is_not_cached() {
+    if !tartan_scenarios::require_bpf_guards() {
+        return;
+    }
     let bed = Testbed::new(CANAL);
     let link = bed.link_of(&bed.n1, &bed.a);
     let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM);

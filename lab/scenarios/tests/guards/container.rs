@@ -5,24 +5,18 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use nix::mount::{MsFlags, mount, umount};
-use tartan_kernel::features::{KernelFeature, Support};
-use tartan_scenarios::{Lab, programs, wait_until};
+use tartan_scenarios::{Lab, programs, require_bpf_guards, wait_until};
 
 /// Maximum time for an agent to become healthy.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a one-node lab whose agent has been killed. Returns `None` if BPF guards are unavailable even outside a container.
 fn lab() -> Option<Lab> {
-    let lab = Lab::up("t-guards", &["--nodes", "1", "--pods", "1"]);
-    if guards(&lab) != "programs" {
-        assert_ne!(
-            KernelFeature::BpfGuards.test().unwrap(),
-            Support::Present,
-            "the agent does not use BPF guards"
-        );
-        println!("SKIPPED: this kernel has no BPF guards");
+    if !require_bpf_guards() {
         return None;
     }
+    let lab = Lab::up("t-guards", &["--nodes", "1", "--pods", "1"]);
+    assert_eq!(guards(&lab), "programs");
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     // Unmount the host's BPF file system, because pins in it would outlive the container.
     umount(&lab.file("n1", "bpf")).expect("the agent mounted it");

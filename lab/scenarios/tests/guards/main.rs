@@ -20,9 +20,13 @@ use std::os::fd::AsFd;
 
 use frames::{arp, unknown};
 use tartan_kernel::{PacketSocket, netns};
+use tartan_scenarios::require_bpf_guards;
 use testbed::{MAX_DELAY, REPEATS, TIMEOUT, Testbed};
 
 fn assert_forgeries_denied(attachment: &str, underlay: &str) {
+    if !require_bpf_guards() {
+        return;
+    }
     let testbed = Testbed::new(attachment, underlay);
     let forgeries = testbed.forgeries();
     testbed.assert_guarded(&forgeries);

@@ -4,9 +4,8 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use tartan_kernel::features::{KernelFeature, Support};
 use tartan_scenarios::policies::{add_pods, apply};
-use tartan_scenarios::{Lab, programs, run_command, wait_until};
+use tartan_scenarios::{Lab, programs, require_bpf_guards, run_command, wait_until};
 use tempfile::TempDir;
 
 use crate::{WAIT_TIMEOUT, sh, told};
@@ -28,13 +27,12 @@ fn small_kernel() -> TempDir {
 
 #[test]
 fn routed_pods_with_bpf_guards_work_on_a_small_kernel() {
+    if !require_bpf_guards() {
+        return;
+    }
     let (folder, lab) =
         (small_kernel(), Lab::up("t-families", &["--preset", "canal", "--nodes", "2", "--pods", "1"]));
-    if lab.status("n1")["guards"] != "programs" {
-        let support = KernelFeature::BpfGuards.test().unwrap();
-        assert_ne!(support, Support::Present, "the agent does not use BPF guards");
-        return println!("SKIPPED: this kernel has no BPF guards");
-    }
+    assert_eq!(lab.status("n1")["guards"], "programs");
     lab.restart_agent_of(folder.path(), "n1");
     lab.lab(&["pod", "add", "p3", "--node", "n1"]).ok();
     lab.assert_full(3, &[]);

@@ -26,6 +26,7 @@ pub(crate) fn up(options: &str) -> Lab {
     {
         lab.lab(&["pod", "add", pod, "--node", node, "-l", label]).ok();
     }
+    tartan_scenarios::wait_for_pod_qdiscs();
     lab
 }
 

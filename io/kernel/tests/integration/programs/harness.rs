@@ -11,6 +11,7 @@ use libbpf_rs::{MapCore, MapHandle};
 use tartan_dataplane::antispoof::{MACS, SOURCES};
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{Link, Parts, Row, Ruleset, Step};
+use tartan_kernel::features::{KernelFeature, Support};
 use tartan_kernel::{Kernel, PROGRAMS, PacketSocket, Pins, Rtnl, netns};
 use tartan_model::Mac;
 
@@ -70,8 +71,14 @@ pub(crate) fn loaded() -> ProgInfoIter {
     ProgInfoIter::with_query_opts(ProgInfoQueryOptions::default().include_map_ids(true))
 }
 
-/// Runs a test inside a new network namespace that plays the role of the node.
+/// Runs a test inside a new network namespace that plays the role of the node. Skips it if BPF guards are unavailable.
 pub(crate) fn in_node_namespace(run: impl FnOnce(&Scratch, &RunDir) + Send) {
+    if KernelFeature::BpfGuards.test().unwrap() != Support::Present {
+        return println!("SKIPPED: this kernel has no BPF guards");
+    }
+    if !Pins::can_mount() {
+        return println!("SKIPPED: BPF guards need the host's own mount and PID namespaces");
+    }
     let (scratch, folder) = (Scratch::new(), RunDir(tempfile::tempdir().unwrap()));
     netns::run_in(scratch.fd(), || run(&scratch, &folder)).unwrap();
 }

@@ -60,7 +60,7 @@ pub use announcements::{LinkAddress, ignored_annotations, link_addresses, unanno
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
 pub use explain::service::{ServiceTargets, service_targets};
-pub use explain::{explain, explain_service, service_named};
+pub use explain::{explain, explain_service, looked_up, service_named};
 pub use fast_path::{NoFastPath, fast_path, pod_link, tracks_connections};
 pub use flows::{
     DeniedPacket, NoFlowLog, describe_connection, describe_denial, describe_new_connection,

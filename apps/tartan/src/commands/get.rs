@@ -49,7 +49,7 @@ pub(crate) fn run(
     let agent = agent(shared)?;
     let found = objects(&agent, kind, name.as_deref(), namespace);
     if found.as_ref().err().is_none_or(is_not_found) {
-        warn_about_unreadable(&agent, kind);
+        warn_about_unreadable(&agent, &[kind], name.as_deref());
     }
     let is_wanted = |full: &str| match &name {
         Some(name) => name == full,
@@ -89,12 +89,22 @@ pub(crate) fn run(
     show_objects(shared, &objects, || table::objects(kind, &objects))
 }
 
-/// Warns about the objects that the list omits: Kubernetes may store objects that Tartan cannot read.
-fn warn_about_unreadable(agent: &Agent, kind: ObjectKind) {
+/// Warns about the objects that a list omits: Kubernetes may store objects that Tartan cannot read. The agent has conditions
+/// only for the kinds that configure the network.
+fn warn_about_unreadable(agent: &Agent, kinds: &[ObjectKind], name: Option<&str>) {
+    use ObjectKind::{Namespace, NetworkPolicy, Node, Pod, Policy, ServiceAccount};
+    if kinds
+        .iter()
+        .all(|kind| matches!(kind, Namespace | NetworkPolicy | Node | Pod | Policy(_) | ServiceAccount))
+    {
+        return;
+    }
     let Ok(status) = agent.ask::<Status>(&Request::Status) else { return };
     let codes = [Code::ObjectNotUnderstood, Code::UnusedObjectNotUnderstood].map(Code::as_str);
+    let name = name.map(|name| format!("{name} ")).unwrap_or_default();
     for condition in status.conditions {
-        if codes.contains(&condition.code.as_str()) && condition.message.starts_with(&format!("{kind} ")) {
+        let is_listed = kinds.iter().any(|kind| condition.message.starts_with(&format!("{kind} {name}")));
+        if is_listed && codes.contains(&condition.code.as_str()) {
             say(format_args!("warning: {}", condition.message));
         }
     }
@@ -120,7 +130,8 @@ fn of_kinds(
 ) -> Result<()> {
     let agent = agent(shared)?;
     let (mut all, mut tables) = (Vec::new(), Vec::new());
-    for kind in ObjectKind::ALL.into_iter().filter(is_wanted) {
+    let kinds: Vec<ObjectKind> = ObjectKind::ALL.into_iter().filter(is_wanted).collect();
+    for &kind in &kinds {
         let found = match objects(&agent, kind, None, namespace) {
             // An older agent has no objects of a kind that it does not know.
             Err(error) if is_unknown_kind(&error, kind) => continue,
@@ -129,6 +140,7 @@ fn of_kinds(
         tables.extend((!found.is_empty()).then(|| format!("{kind}:\n{}", table::objects(kind, &found))));
         all.extend(found);
     }
+    warn_about_unreadable(&agent, &kinds, None);
     show_objects(
         shared,
         &all,

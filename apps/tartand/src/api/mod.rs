@@ -406,6 +406,11 @@ impl SocketApi {
     fn service_named(&self, name: &DomainName, asked: &Explain) -> Result<Option<ServiceTargets>, Failure> {
         let Some(service) = query::service_named(name) else { return Ok(None) };
         let mut addresses = self.cluster.cluster_ips(&service)?;
+        let (query, name) = (asked.clone(), name.clone());
+        let known =
+            self.answer(Needs::NOTHING, move |view| Ok(query::looked_up(view.state.world(), &query, &name)))?;
+        // The name may belong to another cluster's domain.
+        addresses.retain(|address| known.is_empty() || known.contains(address));
         addresses.retain(|address| asked.family.is_none_or(|family| family == Family::of(*address)));
         let Some(address) = addresses.first() else { return Ok(None) };
         self.service_at(*address, asked)

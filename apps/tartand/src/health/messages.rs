@@ -157,6 +157,9 @@ pub(super) fn cause_of_silence(path: Path, carrier: Option<Carrier>, host_answer
     let agent =
         if path.properties().is_userspace { "is down" } else { "has not started since the node booted" };
     match host_answers {
+        Some(true) if carrier == Some(Carrier::RoutedPods) => {
+            format!(", but the node answers ping: its agent {agent}, or {blocked}")
+        }
         Some(true) => format!(", but the node answers ping: {blocked}, or its agent {agent}"),
         Some(false) => ", and the node does not answer ping either: it is down, or the link is cut".into(),
         None => format!(": the node is down, or {blocked}"),

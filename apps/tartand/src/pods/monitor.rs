@@ -8,7 +8,7 @@ use tartan_model::{Code, Names, PodName, Runtime, Severity};
 use crate::monitor::{Conditions, Context, Monitored, Report, pod_names};
 use crate::pods::Pods;
 
-/// Maximum number of stopped containers that a warning names.
+/// Maximum number of stopped containers, and of unknown labels, that warnings name.
 const MAX_NAMED: usize = 20;
 
 impl Monitored for Pods {
@@ -28,7 +28,7 @@ impl Monitored for Pods {
             Code::ServiceNotServed,
             docker.ignored_labels.iter().chain(&runtimes.podman_ignored_labels),
         );
-        for (label, pods) in query::unknown_labels(cx.world) {
+        for (label, pods) in query::unknown_labels(cx.world).into_iter().take(MAX_NAMED) {
             let message = format!(
                 "the label {} of {} is unknown, and has no effect; check its spelling",
                 label.escape_debug(),

@@ -32,8 +32,8 @@ pub(crate) struct Gateway {
 impl Gateway {
     /// Returns a warning if replies to the gateway's addresses depend on static routes.
     pub(crate) fn routing_warning(&self) -> Option<&'static str> {
-        let warning = "no candidate has its addresses in its subnet or has a BGP router, so they need static routes and \
-                       cannot move; choose addresses in the nodes' subnet, or add a BGPPeer";
+        let warning = "its addresses are in no candidate's subnet, and no candidate has a BGP router, so they need static \
+                       routes and cannot move; choose addresses in the nodes' subnet, or add a BGPPeer";
         (self.fault.is_none() && !self.is_announced).then_some(warning)
     }
 

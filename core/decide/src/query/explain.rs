@@ -19,7 +19,7 @@ use tartan_policy::explain::Flow;
 use crate::lookups::{self, Age};
 use crate::query::resolve::{self, ExplainError};
 use crate::{World, addresses};
-pub use names::service_named;
+pub use names::{looked_up, service_named};
 use routing::RoutingState;
 use service::ServiceTargets;
 use stages::{STAGES, Stage, THROUGH_ENTRY};

@@ -330,7 +330,9 @@ pub fn source_changes(before: &World, after: &World) -> Vec<String> {
     for Gateway { name, spec, .. } in after.gateways.all() {
         let is_unchanged = before.gateways.all().iter().any(|old| old.name == *name && old.spec == *spec);
         if !is_unchanged && !used.contains(name) {
-            lines.push(format!("EgressGateway {name} applies to no running pod"));
+            lines.push(format!(
+                "EgressGateway {name} applies to no running pod: it selects none, or only those of other gateways and older agents"
+            ));
         }
     }
     lines

@@ -355,7 +355,9 @@ fn explain_resolves_names_of_containers_without_a_lookup() {
         assert!(error.contains("no Service or container"), "{name}: {error}");
     }
     // A Service without a cluster IP may be an alias of an outside server.
-    for name in ["both.example.com", "both.svc.example.com", "alias.shop.svc.cluster.local"] {
+    for name in
+        ["both.example.com", "both.svc.example.com", "api.eu.svc.example.com", "alias.shop.svc.cluster.local"]
+    {
         assert_eq!(server(name).unwrap(), "0.0.0.0", "{name}");
     }
 }

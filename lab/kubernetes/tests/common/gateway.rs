@@ -62,10 +62,15 @@ fn check_unreadable_gateway(cluster: &Shared) {
     object["metadata"]["name"] = "typo".into();
     cluster.apply(&object.to_string()).unwrap();
     let _restore = Restore(|| drop(cluster.kubectl(&["delete", "egressgateway", "typo"])));
-    wait_until("`get` names the gateway that it omits", Duration::from_secs(30), || {
-        let output = cluster.control().kubectl(&["tartan", "get", "egressgateways"]).output().unwrap();
+    let warns = |words: &[&str]| {
+        let output = cluster.control().kubectl(&[&["tartan", "get"], words].concat()).output().unwrap();
         String::from_utf8_lossy(&output.stderr).contains("warning: EgressGateway typo is invalid")
+    };
+    wait_until("`get` names the gateway that it omits", Duration::from_secs(30), || {
+        warns(&["egressgateways"])
     });
+    assert!(warns(&["all"]) && warns(&["egressgateway", "typo"]));
+    assert!(!warns(&["egressgateway", "ty"]));
 }
 
 pub(crate) fn check_egress_gateway(cluster: &Shared) {

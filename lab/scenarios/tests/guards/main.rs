@@ -24,15 +24,15 @@ use tartan_scenarios::require_bpf_guards;
 use testbed::{MAX_DELAY, REPEATS, TIMEOUT, Testbed};
 
 fn assert_forgeries_denied(attachment: &str, underlay: &str) {
-    if !require_bpf_guards() {
-        return;
-    }
     let testbed = Testbed::new(attachment, underlay);
     let forgeries = testbed.forgeries();
     testbed.assert_guarded(&forgeries);
     let endpoints = testbed.lab.ask("n1", &["endpoints"]);
     let sender = endpoints.as_array().unwrap().iter().find(|row| row["pod"] == "default/p1").unwrap();
     assert!(sender["denied"]["ipv4"].as_u64() >= Some(REPEATS), "{endpoints}");
+    if !require_bpf_guards() {
+        return;
+    }
     // Positive control: without the guards, the forged packets do arrive.
     testbed.lab.lab(&["fault", "add", "kill", "n1"]).ok();
     testbed.remove_guards();

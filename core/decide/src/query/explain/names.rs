@@ -82,6 +82,12 @@ fn cluster_addresses(world: &World, name: &DomainName, client: IpAddr) -> Vec<Ip
     }
 }
 
+/// Returns the addresses that the query's client has looked up for a name.
+pub fn looked_up(world: &World, query: &Explain, name: &DomainName) -> Vec<IpAddr> {
+    let clients = resolve::party_addresses(world, &query.source).unwrap_or_default();
+    clients.into_iter().flat_map(|client| of_name(world, client, name)).map(|lookup| lookup.address).collect()
+}
+
 fn of_name(world: &World, client: IpAddr, name: &DomainName) -> Vec<Lookup> {
     world.lookups.source.0.as_ref().map(|source| source.of_name(client, name)).unwrap_or_default()
 }
@@ -125,8 +131,8 @@ pub(super) fn look_up(world: &World, _: &dyn RoutingState, trace: &mut Trace) ->
         None if asked.as_ref().and_then(without_service_zone).is_some() => (
             LookupState::NeverResolved,
             format!(
-                "{server} has no cluster IP, and the pod has not looked it up, so it is taken for an outside server; \
-                 for a headless Service, specify one of its pods"
+                "the pod has not looked up {server}, so it is taken for an outside server; if it is a headless Service, \
+                 specify one of its pods"
             ),
         ),
         None => (

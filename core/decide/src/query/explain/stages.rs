@@ -23,10 +23,10 @@ pub(super) const STAGES: [Stage; 11] = [
     super::names::look_up,
     evaluate_policies,
     translate_source,
-    route_replies,
     find_path,
     obstacle,
     doubt,
+    route_replies,
     flow_cache,
 ];
 
@@ -83,16 +83,6 @@ fn translate_source(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> O
     (seen != trace.flow.client).then_some(Finding::Masqueraded(seen))
 }
 
-/// Warns if nothing announces the address of the connection's egress gateway.
-fn route_replies(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
-    if trace.is_denied() {
-        return None;
-    }
-    let name = departure(world, trace.flow.client, trace.flow.server)?.gateway;
-    let gateway = world.gateways.all().iter().find(|gateway| gateway.name == *name)?;
-    Some(Finding::Hint(format!("EgressGateway {name}: {}", gateway.routing_warning()?)))
-}
-
 fn find_path(world: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
     let (from, to) = (trace.flow.client, trace.flow.server);
     let report = path::path_between(world, from, to, routing);
@@ -118,6 +108,16 @@ fn obstacle(world: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Opt
 
 fn doubt(_: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
     (!trace.is_denied()).then(|| routing.doubt(trace.ends(), trace.problem().is_some()))?.map(Finding::Hint)
+}
+
+/// Warns if nothing announces the address of the connection's egress gateway.
+fn route_replies(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
+    if trace.is_denied() {
+        return None;
+    }
+    let name = departure(world, trace.flow.client, trace.flow.server)?.gateway;
+    let gateway = world.gateways.all().iter().find(|gateway| gateway.name == *name)?;
+    Some(Finding::Hint(format!("EgressGateway {name}: {}", gateway.routing_warning()?)))
 }
 
 /// The sleeve, WireGuard, Open vSwitch, IPsec without VXLAN and connections to the node itself always take the kernel's path.

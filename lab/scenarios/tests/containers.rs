@@ -226,6 +226,11 @@ fn state(lab: &Lab, node: &str) -> (Value, String, usize) {
 
 #[test]
 fn containers_reach_pods_and_each_other_through_restarts_and_leave_nothing() {
+    let version = run_command(Command::new("podman").arg("--version")).ok().stdout;
+    let (major, _) = version.trim_start_matches("podman version ").split_once('.').expect("a version");
+    if major.parse::<u32>().expect("a number") >= 5 {
+        return println!("SKIPPED: podman 5 has no CNI backend; this test needs Debian 12's podman");
+    }
     let _lock = lock();
     own_mounts();
     for attachment in ["attachment=bridge", "attachment=routed"] {

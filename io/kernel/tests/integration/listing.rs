@@ -1,6 +1,6 @@
 //! Removes the differences between the listings of Debian 12's and Debian 13's `nft`.
 
-/// What nft 1.0 appends to a number whose type it does not know. It prints such numbers in hexadecimal.
+/// If nft 1.0 does not know the type of a number, it prints the number in hexadecimal, followed by this suffix.
 const NO_TYPE: &str = " [invalid type]";
 
 /// Returns a listing as nft 1.1 prints it, but without the tables' flags, which also depend on the kernel.

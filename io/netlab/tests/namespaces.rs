@@ -11,6 +11,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tartan_kernel::netns;
 use tartan_model::{Family, PodName};
 use tartan_netlab::down::{down, labs, namespaces};
@@ -144,6 +145,9 @@ fn matrix_reports_unreachable_pairs() {
 
 #[test]
 fn responder_answers() {
+    // Both ends of the idle connections are in this process, and exceed the usual limit of 1,024 descriptors.
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
     let lab = Lab::with_nodes("respond", Family::Ipv4, 1);
     let netns = lab.open("n1");
     respond(&netns, "blue/a".parse().unwrap());

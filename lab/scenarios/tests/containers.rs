@@ -36,7 +36,9 @@ fn own_mounts() {
     set(None, "/", MsFlags::MS_REC | MsFlags::MS_PRIVATE);
     set(Some("tmpfs"), "/run", MsFlags::empty());
     set(Some("tmpfs"), "/var/lib", MsFlags::empty());
-    // crun refuses to run on a machine that mounts both cgroup v1 and v2.
+    // crun refuses to run on a machine that mounts both cgroup v1 and v2. On a machine with only v2, the kernel refuses to
+    // mount the hierarchy directly on itself, so a tmpfs goes in between.
+    set(Some("tmpfs"), "/sys/fs/cgroup", MsFlags::empty());
     set(Some("cgroup2"), "/sys/fs/cgroup", MsFlags::empty());
     fs::create_dir("/run/lock").expect("a new /run is empty");
 }

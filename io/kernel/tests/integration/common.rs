@@ -51,6 +51,20 @@ impl Drop for Scratch {
     }
 }
 
+/// Returns true, and marks the test as skipped, if the kernel has no tables that are both owned and persistent. This checks
+/// the version, because a test that asked the code under test would be skipped when that code breaks.
+pub(crate) fn lacks_table_ownership() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit());
+    let major: u32 = numbers.next().unwrap().parse().unwrap();
+    let minor: u32 = numbers.next().unwrap().parse().unwrap();
+    if (major, minor) >= (6, 9) {
+        return false;
+    }
+    println!("SKIPPED: this kernel is older than Linux 6.9");
+    true
+}
+
 /// Runs a command in a namespace, asserts that it succeeds, and returns its standard output.
 pub(crate) fn run_in_netns(scratch: &Scratch, command: &[&str]) -> String {
     let output = std::process::Command::new("ip")

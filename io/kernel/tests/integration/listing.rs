@@ -6,7 +6,13 @@ const NO_TYPE: &str = " [invalid type]";
 /// Returns a listing as nft 1.1 prints it, but without the tables' flags, which also depend on the kernel.
 pub(crate) fn canonical(listing: &str) -> String {
     let mut text = String::new();
-    for line in listing.lines().filter(|line| !line.starts_with("\tflags ")) {
+    let mut lines = listing.lines().peekable();
+    while let Some(line) = lines.next() {
+        if line.starts_with("\tflags ") {
+            // An empty line separates the flags from the table's content.
+            lines.next_if_eq(&"");
+            continue;
+        }
         let mut rest = line;
         while let Some((before, after)) = rest.split_once(NO_TYPE) {
             let (start, digits) = before.rsplit_once("0x").unwrap();

@@ -10,7 +10,7 @@ use tartan_dataplane::{KernelState, Key, Parts, Protocol, Row, Ruleset, Step, di
 use tartan_kernel::Kernel;
 use tartan_model::{Attachment, Cidr, Mac, Vni};
 
-use crate::common::{Scratch, ifname, veth};
+use crate::common::{Scratch, ifname, lacks_table_ownership, veth};
 use crate::listing::canonical;
 
 fn ruleset() -> Row {
@@ -254,6 +254,9 @@ fn range_replaces_overlapping_range() {
 
 #[test]
 fn ruleset_round_trips_and_is_owned() {
+    if lacks_table_ownership() {
+        return;
+    }
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
@@ -382,6 +385,9 @@ fn elements_survive_restart_even_if_tables_are_recreated() {
 /// A pod's link must not be created if its anti-spoofing elements cannot be written.
 #[test]
 fn pod_link_is_not_created_without_its_guard() {
+    if lacks_table_ownership() {
+        return;
+    }
     let scratch = Scratch::new();
     let mut owner = scratch.kernel();
     assert_eq!(owner.apply(&create(&[ruleset()])), [Ok(())]);

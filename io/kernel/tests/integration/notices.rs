@@ -111,11 +111,13 @@ fn route_dump_waits_for_source_removal_to_finish() {
     let mut kernel = node.kernel();
     apply_ok(&mut kernel, &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
     run_in_netns(&node, &["sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"]);
-    let ipv4 = ("tartan.1", "10.244.0.0/32", "10.245.0.0/24", false);
-    let ipv6 = ("lo", "fd00:10:244::/64", "fd00:10:245::/64", true);
-    for (link, own, dst, stays) in [ipv4, ipv6] {
+    // The address and the route use the same link, because Linux 6.1 clears the source only of such routes.
+    let link = "tartan.1";
+    let ipv4 = ("10.244.0.0/32", "10.245.0.0/24", false);
+    let ipv6 = ("fd00:10:244::/64", "fd00:10:245::/64", true);
+    for (own, dst, stays) in [ipv4, ipv6] {
         let source = address(link, own, Scope::Global);
-        let without = onto(dst, "tartan.1");
+        let without = onto(dst, link);
         let (own_address, _) = own.split_once('/').unwrap();
         let route = Row::Route(Route { source: Some(own_address.parse().unwrap()), ..without.clone() });
         let left: Vec<Row> = stays.then_some(Row::Route(without)).into_iter().collect();

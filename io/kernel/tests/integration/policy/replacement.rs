@@ -16,7 +16,7 @@ use super::fixtures::{
     remote_peer_set, remote_pod, run_nft, socket, table_with_stages,
 };
 use super::rows::{follow, settle};
-use crate::common::apply_ok;
+use crate::common::{apply_ok, lacks_table_ownership};
 
 const PORTS: (u16, u16) = (1000, 2999);
 
@@ -204,6 +204,9 @@ fn interrupted_replacement_is_completed() {
 
 #[test]
 fn a_second_agent_leaves_no_copy() {
+    if lacks_table_ownership() {
+        return;
+    }
     let net = Topology::new();
     let mut kernel = net.router.kernel();
     apply_ok(&mut kernel, &create_all(&rows(0, true)));

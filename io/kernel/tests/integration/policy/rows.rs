@@ -16,7 +16,7 @@ use super::fixtures::{
     peer_set, peer_set_allowing, policy_table, remote_entry, remote_identity, remote_peer_set, remote_pod,
     table_with_stages, uniform_peers,
 };
-use crate::common::{Scratch, apply_ok, change, remove};
+use crate::common::{Scratch, apply_ok, change, lacks_table_ownership, remove};
 use crate::listing::canonical;
 
 /// Returns the rows for pod policies, including boundary values for addresses, ports and IDs.
@@ -477,6 +477,9 @@ fn transaction_is_atomic() {
 /// rows.
 #[test]
 fn table_is_owned_and_taken_over_after_restart() {
+    if lacks_table_ownership() {
+        return;
+    }
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     apply_ok(&mut kernel, &create_all(&all()));

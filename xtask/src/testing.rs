@@ -2,6 +2,7 @@
 
 mod choice;
 mod filter;
+mod host;
 mod leftovers;
 mod needs;
 mod process;
@@ -16,7 +17,6 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 
 use crate::lock::Lock;
-use crate::run as start;
 use crate::stop::Stop;
 pub(crate) use filter::Filter;
 pub(crate) use needs::Conditions;
@@ -92,10 +92,8 @@ pub(crate) fn run(
     stop: &Stop,
     tally: &mut Tally,
 ) -> Result<()> {
-    if tartan_privileges::is_privileged()
-        && let Err(error) = keep_namespace_folder(root)
-    {
-        println!("warning: {error:#}");
+    if tartan_privileges::is_privileged() {
+        host::prepare(root);
     }
     let report =
         Report::new(tests.running().count() * settings.repeat + tests.skipped.len(), settings.forbids_skips);
@@ -133,16 +131,6 @@ fn run_all(runner: &Runner<'_>, tests: &Split, settings: &Settings) -> Result<()
     }
     if runner.stop.is_requested() {
         bail!("stopped by a signal");
-    }
-    Ok(())
-}
-
-/// Makes `/run/netns` a permanent mount point, which is a side effect of `ip netns add`. Otherwise the first lab would mount it
-/// and the last lab would unmount it, possibly while another test creates a namespace there.
-fn keep_namespace_folder(root: &Path) -> Result<()> {
-    let name = format!("tartan-test-{}", std::process::id());
-    for verb in ["add", "delete"] {
-        start::captured(&mut start::command("ip", root, &["netns", verb, &name]))?;
     }
     Ok(())
 }

@@ -145,7 +145,7 @@ fn matrix_reports_unreachable_pairs() {
 
 #[test]
 fn responder_answers() {
-    // Both ends of the idle connections are in this process, and exceed the usual limit of 1,024 descriptors.
+    // This process holds both ends of the idle connections, which needs more than the usual 1,024 descriptors.
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
     let lab = Lab::with_nodes("respond", Family::Ipv4, 1);

@@ -9,7 +9,10 @@ use crate::harness::Agent;
 fn check_lists_every_check_with_its_result() {
     let ran = Agent::new().tartan(&["check"]);
     assert_eq!(ran.code, 1, "a network has no block: {}", ran.stdout);
-    insta::assert_snapshot!(ran.stdout, @r"
+    // The command also reports the network managers of the machine that runs the test.
+    let mut lines: Vec<&str> = ran.stdout.lines().collect();
+    lines.retain(|line| !line.contains("runs here and may reconfigure"));
+    insta::assert_snapshot!(lines.join("\n"), @r"
         CHECK             OK    DETAIL
         agent             yes   0.1.0, since 2026-11-23T22:59:32Z
         store             yes   sqlite, connected

@@ -254,9 +254,6 @@ fn range_replaces_overlapping_range() {
 
 #[test]
 fn ruleset_round_trips_and_is_owned() {
-    if lacks_table_ownership() {
-        return;
-    }
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
@@ -274,6 +271,9 @@ fn ruleset_round_trips_and_is_owned() {
     assert_eq!(filter_rows(&kernel.read(&[]).unwrap()), sorted);
     let (listed, text) = nft(&scratch, &["list", "ruleset"]);
     assert!(listed, "{text}");
+    if lacks_table_ownership() {
+        return;
+    }
     // Other processes cannot change the tables.
     let (done, text) = nft(&scratch, &["flush", "ruleset"]);
     assert_eq!(filter_rows(&kernel.read(&[]).unwrap()), sorted, "{done} {text}");

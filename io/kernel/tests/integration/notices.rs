@@ -111,7 +111,7 @@ fn route_dump_waits_for_source_removal_to_finish() {
     let mut kernel = node.kernel();
     apply_ok(&mut kernel, &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
     run_in_netns(&node, &["sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"]);
-    // The address and the route use the same link, because Linux 6.1 clears the source only of such routes.
+    // Linux 6.1 clears a route's source only if the address was on the route's link.
     let link = "tartan.1";
     let ipv4 = ("10.244.0.0/32", "10.245.0.0/24", false);
     let ipv6 = ("fd00:10:244::/64", "fd00:10:245::/64", true);

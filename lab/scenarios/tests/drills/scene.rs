@@ -9,9 +9,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage, route::RouteHeader, route::RouteMessage};
-use tartan_dataplane::{KernelState, Link, Row, Step};
+use tartan_dataplane::{KernelState, Link, Row, Step, StepError};
 use tartan_kernel::{Kernel, Marks, Request, Rtnl, netns};
-use tartan_model::{Cidr, IfName, Mtu};
+use tartan_model::{Cidr, Family, IfName, Mtu};
 use tartan_scenarios::{KernelObserver, Lab, Probe, State, wait_until};
 
 /// The node that is damaged, and the pod on it whose state is observed.
@@ -171,7 +171,10 @@ impl DrillFixture {
         if self.strict {
             assert!(!steps.is_empty(), "there is nothing to damage");
             for (step, outcome) in steps.iter().zip(outcomes) {
-                assert_eq!(outcome, Ok(()), "{step}");
+                // Changing an IPv6 route removes it first, and the agent may restore it before the new one is added.
+                let has_gap = matches!(step, Step::Change { to: Row::Route(to), .. } if to.dst.family() == Family::Ipv6);
+                let was_repaired = has_gap && outcome == Err(StepError::Exists);
+                assert!(outcome.is_ok() || was_repaired, "{step}: {outcome:?}");
             }
         }
     }

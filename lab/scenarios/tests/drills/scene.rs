@@ -5,10 +5,12 @@ use std::fs;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
+use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage, route::RouteHeader, route::RouteMessage};
+use nix::errno::Errno;
+use nix::net::if_::if_nametoindex;
 use tartan_dataplane::{KernelState, Link, Row, Step, StepError};
 use tartan_kernel::{Kernel, Marks, Request, Rtnl, netns};
 use tartan_model::{Cidr, Family, IfName, Mtu};
@@ -205,11 +207,25 @@ impl DrillFixture {
     /// Renames a link to a name that Tartan does not use.
     pub(crate) fn rename(&mut self, name: &str) {
         let name = name.replace("END", self.end.as_str());
-        let renamed = netns::run_in(self.netns.as_fd(), || {
-            Command::new("ip").args(["link", "set", &name, "name", "zz0"]).output()
-        });
-        let output = renamed.expect("to enter").expect("ip");
-        assert!(output.status.success() || !self.strict, "{name}: {output:?}");
+        let found = netns::run_in(self.netns.as_fd(), || if_nametoindex(name.as_str())).expect("to enter");
+        let Ok(index) = found else {
+            assert!(!self.strict, "{name}: {found:?}");
+            return;
+        };
+        let mut renamed = LinkMessage::default();
+        renamed.header.index = index;
+        let mut down = renamed.clone();
+        down.header.change_mask = LinkFlags::Up;
+        renamed.attributes = vec![LinkAttribute::IfName("zz0".into())];
+
+        let set = |link: &LinkMessage| Request::new(RouteNetlinkMessage::SetLink(link.clone()), 0);
+        let mut rtnl = Rtnl::open_in(self.netns.as_fd()).expect("the node's kernel");
+        let mut outcomes = rtnl.request(vec![set(&renamed)]);
+        if matches!(&outcomes[0], Err(refused) if refused.errno == Errno::EBUSY as i32) {
+            // Before Linux 6.2 the link must be down. One batch leaves the agent no time to set it up again.
+            outcomes = rtnl.request(vec![set(&down), set(&renamed)]);
+        }
+        assert!(outcomes.iter().all(Result::is_ok) || !self.strict, "{name}: {outcomes:?}");
     }
 
     /// Deletes every route of the main table, including those that are not Tartan's, like `ip route flush table main`.

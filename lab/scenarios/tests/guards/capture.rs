@@ -50,7 +50,9 @@ impl Capture {
         let (stored, stopped) = (packets.clone(), stop.clone());
         let thread = thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                stored.lock().unwrap().extend(next());
+                // Receive before locking. With one processor, a reader would otherwise never get the lock.
+                let packet = next();
+                stored.lock().unwrap().extend(packet);
             }
         });
         Capture { packets, stop, thread: Some(thread) }

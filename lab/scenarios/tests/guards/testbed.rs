@@ -167,9 +167,11 @@ impl Testbed {
 
     /// Removes all guards from n1. The node's agent must not be running.
     pub(crate) fn remove_guards(&self) {
-        // A node inherits the host's reverse path filter, which also drops forged packets.
+        // A namespace inherits the host's reverse path filter, which also drops forged packets.
         let disable = "for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$file; done";
-        self.lab.on_node("n1", &["sh", "-ec", disable]);
+        for namespace in ["n1", "wire", "outside"] {
+            self.lab.on_node(namespace, &["sh", "-ec", disable]);
+        }
         for table in
             self.lab.on_node("n1", &["nft", "list", "tables"]).lines().filter(|it| it.ends_with(" tartan"))
         {

@@ -142,6 +142,9 @@ const ROWS: &[Row] = &[
     row("debian", "Debian's kernels, or else the sleeve, encrypt while passwords change and agents die")
         .of("sleeve", "debians_kernels")
         .needs(kernels::run),
+    row("shared-key", "IPsec keys are removed if two nodes publish the same key, on Debian's kernels")
+        .of("sleeve", "a_shared_key_ends_ipsec")
+        .needs(kernels::run),
     row("wireguard", "WireGuard on Debian's kernels, with and without ESP: kills, faults, repairs and removals")
         .of("sleeve", "wireguard::wireguard_")
         .needs(kernels::run),

@@ -120,8 +120,7 @@ impl Tunnel {
             TunnelEvent::PasswordWithdrawn => self.ends_inherited_keys = true,
             TunnelEvent::KeyReplaced(id) => {
                 if let Some(peer) = self.peers.get_mut(&id) {
-                    peer.ipsec.iter_mut().for_each(PeerIpsec::revoke);
-                    peer.is_unsettled = true;
+                    peer.revoke();
                     self.changed.insert(id);
                 }
             }
@@ -153,6 +152,7 @@ impl Tunnel {
         if mem::take(&mut self.is_stale) || self.end_at.is_some_and(|at| now >= at) {
             self.send_desired_setup(world, kernel, now);
             self.begin_ipsec(world.networks.vxlan_ports(), &kernel.view().observed().rows);
+            self.changed.extend(self.peers.keys().filter(|id| is_rejected(world, id)));
         }
         let moment = now.duration_since(self.start);
         if mem::take(&mut self.ends_inherited_keys) {
@@ -173,6 +173,9 @@ impl Tunnel {
                 peer.end(moment);
                 // A node that was removed from the cluster gets no time for packets in flight.
                 peer.ipsec.take_if(|_| world.peers.get(&id).is_none());
+            }
+            if is_rejected(world, &id) {
+                peer.revoke();
             }
             let rows = peer.follow(&self.vxlan_ports, moment);
             if !is_known && rows.is_empty() {
@@ -326,6 +329,13 @@ impl Tunnel {
     }
 }
 
+/// Returns true if the peer must lose its IPsec keys because another node publishes its public key. If encryption is only
+/// preferred, the keys stay, because the traffic would otherwise continue unencrypted.
+fn is_rejected(world: &World, peer: &NodeId) -> bool {
+    let Some(peer) = world.peers.get(peer) else { return false };
+    world.networks.encryption() == Encryption::Required && query::shared_key(world, peer).is_some()
+}
+
 impl Peer {
     /// Applies the keys negotiated with the peer, and returns the desired IPsec states and policies.
     fn follow(&mut self, vxlan_ports: &BTreeSet<u16>, now: Duration) -> Vec<Row> {
@@ -341,6 +351,14 @@ impl Peer {
         if let Some(ipsec) = &mut self.ipsec {
             ipsec.stop(now);
         }
+    }
+
+    /// Removes the peer's IPsec keys at once.
+    fn revoke(&mut self) {
+        if let Some(ipsec) = &mut self.ipsec {
+            ipsec.revoke();
+        }
+        self.is_unsettled = true;
     }
 
     fn deadline(&self) -> Option<Duration> {

@@ -7,14 +7,19 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use tartan_scenarios::{Lab, Probes, Wire, inside, wait_until};
+use tartan_scenarios::{Lab, Probes, Wire, inside, programs, wait_until};
+use tartan_vm::test_on_each_release;
 
 use crate::encryption::end_without_loss;
-use crate::{PROBE_INTERVAL, WAIT_TIMEOUT, lab, peer, set, set_password_file, wait_for_encryption};
+use crate::{
+    PROBE_INTERVAL, WAIT_TIMEOUT, lab, peer, set, set_password_file, wait_for_encryption, wait_for_path,
+};
 
 const NODES: [&str; 2] = ["n1", "n2"];
 /// How long after a node's removal its peers may still accept its packets.
 const REVOCATION_TIME: Duration = Duration::from_secs(5);
+/// Maximum time for the virtual machines of one test.
+const MACHINE_LIMIT: Duration = Duration::from_secs(900);
 
 fn encrypted_lab() -> Lab {
     let lab = lab(&["--store", "etcd", "--nodes", "2", "--pods", "1", "--set", "encryption=required"]);
@@ -100,6 +105,8 @@ fn a_new_network_encrypts_without_a_password_and_switches_to_one_without_loss() 
     // A node that loses its password file must not fall back to node keys.
     lab.end_agent("n2", Signal::SIGTERM);
     fs::remove_file(lab.file("n2", "password")).unwrap();
+    // Existing IPsec keys would stay in use, so remove them as a reboot does. This fails in a kernel without IPsec.
+    lab.lab(&["node", "exec", "n2", "--", "ip", "xfrm", "state", "flush"]);
     lab.start_agent("n2");
     wait_for_condition(&lab, "n2", "PasswordFileUnusable", true);
     lab.assert_cut(&[("p1", "p2")], &[]);
@@ -124,21 +131,47 @@ fn a_network_keeps_the_password_that_it_was_created_with() {
     assert!(refused.code == 2 && refused.stderr.contains("needs node keys"), "{}", refused.stderr);
 }
 
-#[test]
-fn a_key_that_two_nodes_publish_gets_no_session() {
-    let lab = encrypted_lab();
+/// Gives `n2` the key of `n1`, and asserts that their pods are cut off until the copy is deleted.
+fn assert_shared_key_is_rejected(lab: &Lab) {
     let [own, copy] = NODES.map(|node| lab.file(node, "state").join("sleeve.key"));
     lab.end_agent("n2", Signal::SIGTERM);
     fs::copy(own, &copy).unwrap();
     lab.start_agent("n2");
-    wait_for_condition(&lab, "n1", "NodeKeyShared", true);
-    assert!(peer(&lab, "n1", "n2")["blocked"].to_string().contains("publish the same key"));
+    wait_for_condition(lab, "n1", "NodeKeyShared", true);
+    wait_until("n1 rejects n2", WAIT_TIMEOUT, || {
+        sleep(Duration::from_millis(100));
+        peer(lab, "n1", "n2")["blocked"].to_string().contains("publish the same key")
+    });
     lab.assert_cut(&[("p1", "p2")], &[]);
     // The fix that the message suggests works: delete the copied key.
     lab.end_agent("n2", Signal::SIGTERM);
     fs::remove_file(copy).unwrap();
     lab.start_agent("n2");
     assert!(lab.full_within(WAIT_TIMEOUT).is_some());
+}
+
+#[test]
+fn a_key_that_two_nodes_publish_gets_no_session() {
+    assert_shared_key_is_rejected(&encrypted_lab());
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn a_shared_key_ends_ipsec_on_both_releases() {
+    let (test, modules) = ("node_keys::shared_key_with_esp", ["br_netfilter", "tun"]);
+    let outcome = test_on_each_release(test, &[programs()], &modules, MACHINE_LIMIT);
+    outcome.unwrap_or_else(|error| panic!("{error:#}"));
+}
+
+#[test]
+#[ignore = "runs in a virtual machine, by the test above"]
+fn shared_key_with_esp() {
+    let options = "--nodes 2 --pods 1 --set authentication=nodeKeys --set encryption=required";
+    let lab = lab(&options.split(' ').collect::<Vec<_>>());
+    wait_for_encryption(&lab, &NODES);
+    wait_for_path(&lab, NODES, "vxlan");
+    assert!(lab.on_node("n1", &["ip", "xfrm", "state", "list", "nokeys"]).contains("rfc4106"));
+    assert_shared_key_is_rejected(&lab);
 }
 
 #[test]

@@ -131,6 +131,11 @@ fn a_network_keeps_the_password_that_it_was_created_with() {
     assert!(refused.code == 2 && refused.stderr.contains("needs node keys"), "{}", refused.stderr);
 }
 
+/// Returns false also in a kernel without IPsec, where the command fails.
+fn has_ipsec_keys(lab: &Lab, node: &str) -> bool {
+    lab.lab(&["node", "exec", node, "--", "ip", "xfrm", "state", "list", "nokeys"]).stdout.contains("rfc4106")
+}
+
 /// Gives `n2` the key of `n1`, and asserts that their pods are cut off until the copy is deleted.
 fn assert_shared_key_is_rejected(lab: &Lab) {
     let [own, copy] = NODES.map(|node| lab.file(node, "state").join("sleeve.key"));
@@ -141,6 +146,9 @@ fn assert_shared_key_is_rejected(lab: &Lab) {
     wait_until("n1 rejects n2", WAIT_TIMEOUT, || {
         sleep(Duration::from_millis(100));
         peer(lab, "n1", "n2")["blocked"].to_string().contains("publish the same key")
+    });
+    wait_until("both nodes drop their IPsec keys", WAIT_TIMEOUT, || {
+        !NODES.iter().any(|node| has_ipsec_keys(lab, node))
     });
     lab.assert_cut(&[("p1", "p2")], &[]);
     // The fix that the message suggests works: delete the copied key.
@@ -170,7 +178,7 @@ fn shared_key_with_esp() {
     let lab = lab(&options.split(' ').collect::<Vec<_>>());
     wait_for_encryption(&lab, &NODES);
     wait_for_path(&lab, NODES, "vxlan");
-    assert!(lab.on_node("n1", &["ip", "xfrm", "state", "list", "nokeys"]).contains("rfc4106"));
+    assert!(NODES.iter().all(|node| has_ipsec_keys(&lab, node)));
     assert_shared_key_is_rejected(&lab);
 }
 

@@ -21,8 +21,6 @@ const ETHERNET_HEADER: u64 = 14;
 const FIRST_PORT: u16 = 10_000;
 /// Number of denied connections to make. It is below the burst size of the kernel's rate limit for logging denials.
 const DENIED: u16 = 40;
-/// A test that makes more connections of each kind than this keeps them short.
-const MANY: usize = 100;
 
 /// A connection, and the IP bytes that the client's interface counted during it.
 #[derive(Debug)]
@@ -56,7 +54,7 @@ fn measure(bed: &Testbed, each: usize, measured: &mut BTreeMap<u16, Measured>) {
             let before = interface_bytes();
             // The interface may also count a few neighbor discovery and multicast packets. Send enough data that these stay
             // below the 1 % tolerance.
-            let count = if each > MANY { 24 } else { 160 };
+            let count = if each > 100 { 24 } else { 160 };
             bed.exchange(kind, port, target, count + number % 7, 1100 + number % 101);
             let after = interface_bytes();
             measured.insert(
@@ -123,11 +121,11 @@ fn assert_accurate(options: &str, each: usize, decision: &Value) -> Testbed {
     });
     measure(&bed, each, &mut measured);
     let total: u64 = measured.values().flat_map(|connection| connection.bytes).sum();
-    // On a fast machine, a short connection can end before the cache takes it over: TCP waits for the agent, and UDP to a pod
-    // waits for a pause. Only the datagrams that leave the node, almost a quarter of the bytes, do not depend on timing.
-    let least = if each > MANY { total / 5 } else { total / 2 };
     let cached = cached_bytes(&bed);
-    assert!(cached > least || decision[3] == "sleeve", "the flow cache forwarded {cached} of {total} bytes");
+    assert!(
+        cached > total / 2 || decision[3] == "sleeve",
+        "the flow cache forwarded {cached} of {total} bytes"
+    );
     set(&bed.lab, "fastPath", "off");
     measure(&bed, each, &mut measured);
     assert_recorded(&bed, &measured, decision, false);

@@ -174,7 +174,8 @@ impl Testbed {
         let mut message = vec![0; size];
         if kind == Type::STREAM {
             let (mut client, mut server) = self.connect(port, target);
-            for _ in 0..count {
+            for round in 0..count {
+                pause_for_cache(round);
                 client.write_all(&message).and_then(|()| server.read_exact(&mut message)).unwrap();
                 server.write_all(&message).and_then(|()| client.read_exact(&mut message)).unwrap();
             }
@@ -184,11 +185,20 @@ impl Testbed {
         }
         let client: UdpSocket =
             bound(kind, SocketAddr::new(self.client(Family::of(target.ip())), port)).into();
-        for _ in 0..count {
+        for round in 0..count {
+            pause_for_cache(round);
             client.send_to(&message, target).unwrap();
             let (_, sender) = self.datagrams.recv_from(&mut message).unwrap();
             self.datagrams.send_to(&message, sender).and_then(|_| client.recv(&mut message)).unwrap();
         }
+    }
+}
+
+/// Pauses a connection once, when it has enough packets to be cached. The flow cache takes over TCP after the agent has prepared
+/// the connection, and UDP after a pause. On a fast machine, a short connection would end before either happens.
+fn pause_for_cache(round: usize) {
+    if round == 8 {
+        std::thread::sleep(Duration::from_micros(500));
     }
 }
 

@@ -1,0 +1,18 @@
+BEGIN TRANSACTION;
+CREATE TABLE entry (key TEXT PRIMARY KEY, value BLOB NOT NULL, revision INTEGER NOT NULL) STRICT;
+INSERT INTO entry VALUES('bridge/default',CAST('{"number":0}' AS BLOB),1);
+INSERT INTO entry VALUES('held/default/10.244.0.0-24',CAST('null' AS BLOB),2);
+INSERT INTO entry VALUES('held/default/fd00:10:244::-64',CAST('null' AS BLOB),3);
+INSERT INTO entry VALUES('endpoint/72f976a1ed697f62b537af5f70ce6faa/eth0',CAST('{"key":{"container":"72f976a1ed697f62b537af5f70ce6faa","interface":"eth0"},"pod":"default/db","network":"default","list":"tartan","attachment":"routed","addresses":["10.244.0.2","fd00:10:244::2"],"blocks":["10.244.0.0/24","fd00:10:244::/64"],"routes":["0.0.0.0/0","::/0"],"mac":"1a:7e:ab:7a:95:a3","link":"ttbc71b31a2631","netns":{"path":"/run/netns/tartan-t-stored-canal-etcd_default_db","device":7,"inode":4026532563},"labels":{"app":"db"}}' AS BLOB),6);
+INSERT INTO entry VALUES('epoch',CAST('1' AS BLOB),5);
+CREATE TABLE log (revision INTEGER PRIMARY KEY, key TEXT NOT NULL) STRICT;
+INSERT INTO log VALUES(1,'bridge/default');
+INSERT INTO log VALUES(2,'held/default/10.244.0.0-24');
+INSERT INTO log VALUES(3,'held/default/fd00:10:244::-64');
+INSERT INTO log VALUES(4,'endpoint/72f976a1ed697f62b537af5f70ce6faa/eth0');
+INSERT INTO log VALUES(5,'epoch');
+INSERT INTO log VALUES(6,'endpoint/72f976a1ed697f62b537af5f70ce6faa/eth0');
+CREATE TABLE lease (name TEXT PRIMARY KEY, holder TEXT NOT NULL, boot TEXT NOT NULL, expires_ms INTEGER NOT NULL) STRICT;
+PRAGMA application_id = 1414681678;
+PRAGMA user_version = 1;
+COMMIT;

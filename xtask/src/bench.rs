@@ -20,11 +20,10 @@ const TESTS: [&str; 8] =
 /// Optimizes the code that generates and times the traffic. Its dependencies are reused from `cargo xtask test`.
 const OPTIMIZED: &str = "--config=profile.dev.package.tartan-scenarios.opt-level=2";
 /// Tests to skip: those that need another build (see bench/BUILD.md) or other networks, and those of `cargo xtask soak`.
-const SKIPPED: [&str; 6] = [
+const SKIPPED: [&str; 5] = [
     "--skip=baseline",
     "--skip=builds::",
     "--skip=other_networks::",
-    "--skip=release::",
     "--skip=records::",
     "--skip=screenshots::",
 ];

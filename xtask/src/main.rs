@@ -73,7 +73,7 @@ enum Verb {
     Image(image::Options),
     /// Build a release for amd64 and arm64: packages, archives, images, manifest, Helm chart and checksums.
     Release(release::Options),
-    /// Build the programs of earlier releases into ~/.cache/tartan-releases, for tests of upgrades; takes minutes.
+    /// Build the previous release into ~/.cache/tartan-releases, for tests of upgrades; takes minutes.
     Releases,
     /// Fill ~/.cache/tartan-vm with Debian's kernels and the tools to boot them, for VM tests; takes minutes (root).
     Kernels,

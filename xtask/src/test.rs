@@ -144,7 +144,7 @@ impl Step {
             Step::Web => "tsc --strict --checkJs and ESLint on the page of `tartan ui`",
             Step::Workflows => "actionlint on the GitHub workflow",
             Step::Caches => {
-                "with --all: earlier releases, Debian's kernels and runtimes, Envoy and Kubernetes (root)"
+                "with --all: the previous release, Debian's kernels and runtimes, Envoy and Kubernetes (root)"
             }
             Step::Build => "cargo build --workspace --bins --tests",
             Step::Unit => "the tests of all packages but tartan-scenarios and tartan-kubernetes",

@@ -54,9 +54,6 @@ pub(crate) fn for_status(socket: &str, network: NetworkName) -> Result<(), Failu
 }
 
 /// Sends an ADD request to the agent.
-///
-/// An upgrade replaces this plugin before the agent, and agents of release 0.1.0 reject the pod's uid, so the request is then
-/// repeated without the uid. Any other unknown field remains an error, because the pod would not get the requested feature.
 pub(crate) fn for_add(
     socket: &str,
     add: Add,
@@ -64,13 +61,10 @@ pub(crate) fn for_add(
     deadline: Instant,
 ) -> Result<Value, Failure> {
     let key = add.key.clone();
-    let mut outcome = ask(socket, &Request::Add(add.clone()), Some(netns), AGENT_WAIT, deadline);
-    if add.uid.is_some() && rejects_uid(&outcome) {
-        outcome = ask(socket, &Request::Add(Add { uid: None, ..add }), Some(netns), AGENT_WAIT, deadline);
-    }
+    let outcome = ask(socket, &Request::Add(add), Some(netns), AGENT_WAIT, deadline);
     if let Ok(Answer::Ok(_)) = outcome {
-        // A DEL for the container's previous interface may still be queued, because agents of release 0.1.0 do not read the
-        // queue. Remove that DEL, or the next agent would delete the new interface.
+        // A DEL for the container's previous interface may still be queued, if it got no answer. Remove that DEL, or the next
+        // agent would delete the new interface.
         let left = DelQueue::beside(Path::new(socket)).list().into_iter().filter(|(_, del)| del.key == key);
         left.for_each(|(file, _)| drop(std::fs::remove_file(file)));
     }
@@ -182,12 +176,6 @@ fn call(
     deadline: Instant,
 ) -> Result<Answer, RpcError> {
     tartan_rpc::call(Path::new(socket), request, netns, deadline.saturating_duration_since(Instant::now()))
-}
-
-/// Returns true if the agent rejected the request because it does not know the `uid` field.
-fn rejects_uid(outcome: &Result<Answer, RpcError>) -> bool {
-    let Ok(Answer::Error(failure)) = outcome else { return false };
-    failure.code == FailureCode::Invalid && failure.message.contains("unknown field `uid`")
 }
 
 /// Returns true if no agent is running, or if the agent is shutting down.

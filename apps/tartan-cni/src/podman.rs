@@ -62,7 +62,7 @@ fn attach(socket: &str, add: Add, deadline: Instant) -> CommandResult {
     let netns = netns::open(Path::new(&add.netns))?;
     // podman sends no teardown after a reboot or a crash, so this container ID may still have an interface.
     serve::detach_before_add(socket, add.key.clone(), deadline)?;
-    let answer = agent_client::for_add(socket, add, netns.as_fd(), deadline).map_err(explain_old_agent)?;
+    let answer = agent_client::for_add(socket, add, netns.as_fd(), deadline)?;
     Ok(Some(netavark::status(&serve::added(socket, answer)?)))
 }
 
@@ -88,14 +88,4 @@ fn refuse_rootless() -> Result<(), Failure> {
 
 fn refused(error: PodmanError) -> Failure {
     Failure::new(code::CONFIG, error.to_string())
-}
-
-/// Replaces the error of an agent that does not support podman with advice to upgrade the agent. This case occurs because an
-/// upgrade replaces the plugin first.
-fn explain_old_agent(failure: Failure) -> Failure {
-    if failure.msg.contains("unknown field `container`") {
-        let msg = "the agent is an older release that does not support podman containers: upgrade the agent";
-        return Failure::new(failure.code, msg);
-    }
-    failure
 }

@@ -584,7 +584,7 @@ impl Verb {
             Verb::Network { verb: NetworkVerb::Create { .. } } => {
                 "write a ClusterNetwork, and apply it with kubectl"
             }
-            Verb::Mesh { verb: MeshVerb::Rotate } | Verb::Encryption { verb: EncryptionVerb::Rotate } => {
+            Verb::Encryption { verb: EncryptionVerb::Rotate } => {
                 "nodes read the password from a Secret: change it there, and wait for each change to reach all nodes"
             }
             Verb::Denied { follow: true, .. }
@@ -604,7 +604,7 @@ impl Verb {
         let error = match self {
             Verb::Denied { follow: true, .. }
             | Verb::Node { verb: NodeVerb::Leave { .. } }
-            | Verb::Mesh { verb: MeshVerb::Connect { .. } | MeshVerb::Forget { .. } | MeshVerb::Rotate }
+            | Verb::Mesh { verb: MeshVerb::Connect { .. } | MeshVerb::Forget { .. } }
             | Verb::Encryption { verb: EncryptionVerb::Rotate } => match shared.ssh.len() {
                 0 => "--lab requires a node for this command: add --node NODE",
                 1 => return Ok(()),
@@ -616,7 +616,6 @@ impl Verb {
             | Verb::Uninstall(_)
             | Verb::Bundle { .. }
             | Verb::Check { what: Some(Check::Kernel { .. }) }
-            | Verb::Mesh { verb: MeshVerb::Password(_) }
             | Verb::Encryption { verb: EncryptionVerb::Password(_) }
             | Verb::Lab(_)
             | Verb::Import { .. }

@@ -123,12 +123,11 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
         Verb::Mesh { verb: MeshVerb::Forget { name, force, yes } } => {
             delete::forget(&shared, name, force, Prompt::new(yes))?
         }
-        Verb::Mesh { verb: MeshVerb::Password(args) }
-        | Verb::Encryption { verb: EncryptionVerb::Password(args) } => {
+        Verb::Encryption { verb: EncryptionVerb::Password(args) } => {
             let password = mesh::password(args.file, args.next)?;
             shared.show(&password, || password.text())?;
         }
-        Verb::Mesh { verb: MeshVerb::Rotate } | Verb::Encryption { verb: EncryptionVerb::Rotate } => {
+        Verb::Encryption { verb: EncryptionVerb::Rotate } => {
             let rotated = mesh::rotate(&agent(&shared)?)?;
             shared.show(&rotated, || rotated.text())?;
             return Ok(exit_code(rotated.is_done()));

@@ -34,6 +34,6 @@ export function timeline(data) {
     html("p", { class: "axis" }, ...[clock(start), `up to ${highest} per ${step / 1000} s`, "now"].map((text) => html("span", {}, text))),
     ...items,
     older.length > 0 && html("details", {}, html("summary", {}, counted(older.length, "earlier change")), ...older),
-    missing.length > 0 && html("p", { class: "muted" }, `The timeline lacks nodes of older releases: ${missing.join(", ")}.`),
+    missing.length > 0 && html("p", { class: "muted" }, `The timeline lacks these nodes: ${missing.join(", ")}.`),
   );
 }

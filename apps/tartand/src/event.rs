@@ -1,12 +1,13 @@
 //! The events that other threads send to the event loop, and the eventfd that wakes the loop.
 
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryIter, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use nix::sys::eventfd::{EfdFlags, EventFd};
+use parking_lot::Mutex;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::{ProxyQuestion, query};
 
@@ -74,7 +75,7 @@ impl Inbox {
     /// Restarting a slow agent would only add load.
     pub(crate) fn check_alive(&self, timeout: Duration) -> Result<(), Failure> {
         let Err(failure) = self.ask(Needs::NOTHING, timeout, |_| ()) else { return Ok(()) };
-        let stall = self.progress.lock().unwrap_or_else(PoisonError::into_inner).elapsed();
+        let stall = self.progress.lock().elapsed();
         if failure.code == FailureCode::TryAgain && stall < MAX_STALL { Ok(()) } else { Err(failure) }
     }
 
@@ -143,7 +144,7 @@ impl Inbox {
 impl Events {
     /// Records that the event loop has finished an iteration.
     pub(crate) fn note_progress(&self, now: Instant) {
-        *self.progress.lock().unwrap_or_else(PoisonError::into_inner) = now;
+        *self.progress.lock() = now;
     }
 
     /// Resets the eventfd, and returns all pending events.

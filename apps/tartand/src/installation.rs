@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use tartan_api::conflist::{FILE, LOOPBACK, PLUGIN, is_config};
 use tartan_decide::World;
@@ -81,12 +82,11 @@ impl Installation {
 
     /// Adds the warnings about a cluster that encrypts with node keys.
     fn node_key_warnings(&self, world: &World, out: &mut Conditions) {
-        let older =
-            Names::of(world.peers.iter().filter(|peer| !peer.supports_node_keys()).map(|peer| &peer.name));
-        if older.count() > 0 {
+        let unmigrated =
+            Names::of(world.peers.iter().filter(|peer| peer.is_unmigrated()).map(|peer| &peer.name));
+        if unmigrated.count() > 0 {
             let message = format!(
-                "the release on {older} does not support node keys; traffic there is encrypted only if both nodes have the same \
-                 password, so upgrade it"
+                "traffic to {unmigrated} is not encrypted, because nodes that have not migrated have no keys; finish the migration"
             );
             out.add(Code::NodesLackNodeKeys, message);
         } else if self.has_password() {
@@ -130,13 +130,13 @@ impl Installation {
 
     /// Records the error from writing Tartan's CNI configuration, or `None` on success. Returns true on a change.
     pub(crate) fn set_write_failure(&self, failure: Option<String>) -> bool {
-        let mut known = self.write_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.write_failure.lock();
         std::mem::replace(&mut *known, failure) != *known
     }
 
     /// Returns the path of Tartan's configuration on the node, and why it cannot be written.
     pub(crate) fn unwritten_config(&self) -> Option<(PathBuf, String)> {
-        let failure = self.write_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let failure = self.write_failure.lock().clone()?;
         Some((self.configs.as_ref()?.on_node.join(FILE), failure))
     }
 

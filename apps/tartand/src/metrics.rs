@@ -3,11 +3,12 @@
 //!
 //! Users rely on the names: `docs/reference/metrics.md` lists them, and a test compares the two.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, fs};
 
 use nix::unistd::{SysconfVar, sysconf};
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -91,12 +92,7 @@ impl Metrics {
                 "Established connections that staged policies would cut, counted once a minute",
             ),
             probe_rtt: timed(of, "probe_rtt", "Round-trip time of probes to peers", histogram()),
-            ticks: timed(
-                of,
-                "ring_turn_duration",
-                "The same as event_loop_tick_duration, under its former name",
-                ticks,
-            ),
+            ticks,
             store_operations: plain(of, "store_operations", "Operations on the store"),
             store_revision: plain(of, "store_revision", "Last store revision that the agent has seen"),
             cni: timed(
@@ -160,7 +156,7 @@ impl Metrics {
     }
 
     pub(crate) fn samples(&self) -> MutexGuard<'_, Samples> {
-        self.scraped.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.scraped.0.lock()
     }
 
     /// Returns the content type and the text of all metrics: OpenMetrics if the client accepts it.
@@ -179,7 +175,7 @@ impl Metrics {
 
 impl Collector for Scraped {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).encode(encoder)
+        self.0.lock().encode(encoder)
     }
 }
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use tartan_decide::query::NameClient;
 use tartan_decide::{Update, World, query};
 use tartan_model::{Code, ContainerId, IfName, Names};
@@ -28,11 +29,11 @@ pub struct NameClients(Arc<RwLock<BTreeMap<IpAddr, NameClient>>>);
 
 impl NameClients {
     pub(crate) fn get(&self, address: IpAddr) -> Option<NameClient> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&address).cloned()
+        self.0.read().get(&address).cloned()
     }
 
     pub(crate) fn has_container(&self, id: &ContainerId) -> bool {
-        let clients = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let clients = self.0.read();
         clients.values().any(|client| client.container.as_ref().is_some_and(|(_, other)| other == id))
     }
 }
@@ -55,7 +56,7 @@ impl NameStatus {
 
     /// Updates the clients. This must happen before a new interface carries traffic.
     pub(crate) fn update_clients(&self, world: &World) {
-        *self.clients.0.write().unwrap_or_else(PoisonError::into_inner) = query::name_clients(world);
+        *self.clients.0.write() = query::name_clients(world);
     }
 
     /// Returns the addresses of the DNS server. Returns none while the server has failed, because podman's containers

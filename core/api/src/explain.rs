@@ -104,9 +104,6 @@ pub struct Explanation {
     /// Set if the server is a port of another node. Only that node knows whether one of its pods has published the port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_node: Option<NodeName>,
-    /// True if the packets are encrypted: a copy of `sealed`, under the name that table output uses.
-    #[serde(default)]
-    pub encrypted: bool,
     /// The result of the test packet, if one was sent.
     #[serde(default)]
     pub probe: Option<ProbeResult>,

@@ -121,7 +121,7 @@ pub struct FlowReport {
     /// The positions in `records` of the denials whose connection was allowed again later, in ascending order.
     #[serde(default)]
     pub lifted_denials: Vec<usize>,
-    /// The outcome of each of the `records`. Older agents send none.
+    /// The outcome of each of the `records`.
     #[serde(default)]
     pub outcomes: Vec<Option<Outcome>>,
     /// The positions in `records` of the [incidental](Sum::is_incidental) connections, in ascending order.
@@ -138,7 +138,6 @@ pub struct FlowReport {
     pub trusted_resolvers: BTreeSet<IpAddr>,
     /// The totals of all connections in the period, grouped by workload pair and port.
     pub sums: Vec<Sum>,
-    /// Older agents send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeline: Option<Timeline>,
 }
@@ -215,7 +214,7 @@ pub struct Party {
     pub workload: Option<String>,
     /// The name of the node, or of the pod's node. `None` for a pod in a [`Sum`].
     pub node: Option<String>,
-    /// The labels that all pods of the workload share. Older agents omit them in a [`Record`].
+    /// The labels that all pods of the workload share.
     pub labels: BTreeMap<String, String>,
     /// The DNS name by which the client has looked up a server outside the cluster.
     pub name: Option<DomainName>,
@@ -467,7 +466,7 @@ pub struct StandIn {
     pub party: Party,
 }
 
-/// The answer to [`crate::rpc::Request::Evaluate`].
+/// The answer to [`crate::rpc::Request::EvaluateObserved`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evaluation {
     /// One decision for each connection.

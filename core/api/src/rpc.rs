@@ -6,7 +6,7 @@ use tartan_objects::object::{Object, ObjectKind};
 use thiserror::Error;
 
 use crate::explain::Explain;
-use crate::flows::{ConnectionKey, FlowQuery};
+use crate::flows::FlowQuery;
 use crate::request::{Add, Check, Del, Gc};
 
 /// The default path of the agent's socket.
@@ -43,12 +43,6 @@ pub enum Request {
     Denied,
     /// Reads the flow log. Returns [`crate::flows::FlowReport`].
     Flows(FlowQuery),
-    /// Evaluates the policies for many connections. Returns [`crate::flows::Evaluation`].
-    Evaluate {
-        /// Objects to treat as applied. They are not written to the store.
-        objects: Vec<Object>,
-        connections: Vec<ConnectionKey>,
-    },
     /// Evaluates the policies for observed connections. Returns [`crate::flows::Evaluation`], or nothing if the query asks for
     /// staged policies and none has an effect.
     EvaluateObserved(crate::flows::EvaluationQuery),
@@ -127,9 +121,8 @@ pub enum Request {
     Apply { objects: Vec<Object> },
     /// Like [`Request::Apply`], but then deletes objects in the same change. The answer omits those that do not exist.
     Change { objects: Vec<Object>, deleted: Vec<(ObjectKind, String)> },
-    /// Waits until every live agent has applied the store's current contents to its kernel. Returns null.
-    Wait,
-    /// Like [`Request::Wait`], but returns the names of the nodes that have not confirmed because they are down.
+    /// Waits until every live agent has applied the store's current contents to its kernel. Returns the names of the nodes that
+    /// have not confirmed because they are down.
     Confirm,
     /// Reads objects of one kind. Returns a list of [`Object`].
     Get {

@@ -24,7 +24,7 @@ pub struct Status {
     pub version: String,
     /// True if the kernel has the whole desired state and pods can be added.
     pub healthy: bool,
-    /// The node's health state. `healthy` is true for a degraded node. Older agents do not report it.
+    /// The node's health state. `healthy` is true for a degraded node.
     #[serde(default)]
     pub state: HealthState,
     /// The reasons why the node is unhealthy.
@@ -46,13 +46,10 @@ pub struct Status {
     /// The mechanism that stops pods from spoofing addresses.
     #[serde(default)]
     pub guards: Guards,
-    /// The anti-spoofing mechanism (`guards`) as table output shows it: `bpf` or `nftables`.
-    #[serde(default)]
-    pub guarded_by: String,
-    /// The state of the flow cache. Older agents do not report it.
+    /// The state of the flow cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPathStatus>,
-    /// The state of the flow log. Older agents have none.
+    /// The state of the flow log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow_log: Option<crate::flows::FlowLogStatus>,
     /// The number of enforced policies.
@@ -236,15 +233,6 @@ pub struct PeerRow {
     pub since: Option<String>,
     /// The better paths that cannot be used, each with the reason. If there is no path, this explains why.
     pub blocked: Vec<RejectedPathRow>,
-    /// The better paths that cannot be used: a copy of `blocked`, under the name that table output uses.
-    #[serde(default)]
-    pub rejected_paths: Vec<RejectedPathRow>,
-    /// True if traffic is encrypted: a copy of `sealed`, under the name that table output uses.
-    #[serde(default)]
-    pub encrypted: bool,
-    /// True if `health` is `works`, which table output shows as "reachable".
-    #[serde(default)]
-    pub reachable: bool,
     /// The fraction of recent probes that got no reply, from 0 to 1. `None` until it is measured.
     #[serde(default)]
     pub loss: Option<f64>,
@@ -346,7 +334,7 @@ pub struct EndpointRow {
     /// The node's ports that are forwarded to the pod.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<HostPort>,
-    /// The node's name. Older agents do not report it.
+    /// The node's name.
     #[serde(default)]
     pub node: String,
     /// The labels that policy selectors match.

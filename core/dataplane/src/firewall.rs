@@ -6,7 +6,7 @@ mod obstacle;
 mod packet;
 mod rule;
 
-pub use docker::{DOCKER_USER, bypassed_rules, docker_only_rules, is_docker_bridge, is_docker_chain};
+pub use docker::{DOCKER_USER, docker_only_rules, is_docker_bridge, is_docker_chain};
 pub use obstacle::{LeftoverPass, Obstacle, PodTraffic, is_leftover_chain, leftover_passes, obstacles};
 pub use packet::{ForwardedConnection, Interface};
 pub(crate) use rule::MAX_JUMP_DEPTH;

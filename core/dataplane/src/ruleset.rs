@@ -47,9 +47,6 @@ pub struct Parts {
     /// The node has no routed pods, and gets none.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_routed_pods: bool,
-    /// Puts Tartan's rule in Docker's table before the administrator's rules.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub bypasses_docker_user: bool,
 }
 
 impl Ruleset {

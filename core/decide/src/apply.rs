@@ -86,14 +86,6 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             world.networks.set_written(name, network);
             cluster::recompose_networks(world)
         }
-        Update::EgressToNode(name, setting) => {
-            world.networks.set_egress_to_node(name, setting);
-            cluster::recompose_networks(world)
-        }
-        Update::Transport(name, transport) => {
-            world.networks.set_transport(name, transport);
-            cluster::recompose_networks(world)
-        }
         Update::Bridge(name, number) => all_dirty_if(world.networks.restore_bridge(name, number), world),
         Update::Object(key, object) => cluster::set_object(world, key, object),
 

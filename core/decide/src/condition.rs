@@ -88,17 +88,6 @@ pub enum Condition {
          another pod may get its address; recreate the pod"
     )]
     BlockTakenOver { pod: PodName, block: Cidr, owner: NodeId },
-    /// This node has borrowed addresses from nodes whose agents do not support loans.
-    #[error(
-        "the older release on {nodes} can reassign addresses that this node has borrowed ({addresses}); upgrade it"
-    )]
-    OlderLenders { addresses: Names, nodes: Names },
-    /// Older agents treat the borrowed addresses of pods as this node's own.
-    #[error(
-        "the older release on {nodes} matches pods with borrowed addresses ({addresses}) as host endpoints of this node; \
-         upgrade it"
-    )]
-    PodsMatchHosts { addresses: Names, nodes: Names },
     /// An egress policy selects a container that has extra addresses.
     #[error(
         "{pod} cannot send from its extra addresses, because an egress policy or an EgressGateway selects it, which \
@@ -174,22 +163,11 @@ pub enum Condition {
     /// The agent cannot determine which link a host endpoint of this node refers to.
     #[error("HostEndpoint {endpoint}: no interface on this node has its expectedIPs; set interfaceName")]
     NoHostLink { endpoint: Name },
-    /// Some nodes run an older release that does not support policy kinds which are in use.
-    #[error("{nodes}: the installed release does not support or enforce {kinds}; upgrade it")]
-    LackingKinds { nodes: Names, kinds: Names },
-    /// Some nodes run an older release without service mesh support.
+    /// EgressGateways exist while some nodes still run flannel or Calico.
     #[error(
-        "{nodes}: the installed release does not support `serviceMesh`: it enforces no AuthorizationPolicy, and \
-         denies traffic that only layer 7 rules allow; upgrade it"
+        "EgressGateways do not apply to the pods of {nodes}, which have not migrated; finish the migration"
     )]
-    LackingServiceMesh { nodes: Names },
-    /// Some nodes run an older release that does not apply policies to broadcast, multicast and link-local addresses,
-    /// and that accepts unencrypted pod traffic although encryption is required.
-    #[error(
-        "{nodes}: the installed release does not apply policies to broadcast, multicast and link-local addresses, \
-         nor does it drop spoofed unencrypted packets where encryption is required; upgrade it"
-    )]
-    LackingProtections { nodes: Names },
+    GatewaysIgnored { nodes: Names },
     /// Policies exist, but no network enables policy enforcement.
     #[error("{count} {} enforced: no network has `policy: true`; set it in a ClusterNetwork", if *count == 1 { "policy is not" } else { "policies are not" })]
     IdlePolicies { count: usize },
@@ -200,10 +178,6 @@ pub enum Condition {
     IdleBgp { objects: Names },
     #[error("Service {service}: {reason}")]
     ServiceNotServed { service: String, reason: String },
-    #[error(
-        "the agents of {nodes} do not implement Services; upgrade them, and keep kube-proxy until then if you use it"
-    )]
-    LackingServices { nodes: Names },
     /// The selected connections of this node's pods cannot leave through their egress gateway.
     #[error("EgressGateway {gateway} does not work for this node's pods: {reason}")]
     GatewayUnavailable { gateway: Name, reason: String },
@@ -293,9 +267,6 @@ impl Condition {
             Condition::MtuLowered { .. } => Code::MtuLowered,
             Condition::NoPath { reason, .. } => reason.code(),
             Condition::BlockTakenOver { .. } => Code::BlockTakenOver,
-            Condition::OlderLenders { .. } | Condition::PodsMatchHosts { .. } => {
-                Code::BorrowedAddressUnprotected
-            }
             Condition::ExtraAddressesBlocked { .. } => Code::ExtraAddressesBlocked,
             Condition::AddressInUseTwice { .. } => Code::AddressInUseTwice,
             Condition::TooMuchPolicy { .. } | Condition::TooMuchHostPolicy { .. } => Code::PolicyTooLarge,
@@ -307,13 +278,11 @@ impl Condition {
             Condition::Hazard { .. } => Code::ObjectInvalid,
             Condition::NoProfile { .. } => Code::ProfileMissing,
             Condition::NoHostLink { .. } => Code::HostInterfaceUnknown,
-            Condition::LackingKinds { .. } | Condition::LackingServiceMesh { .. } => Code::NodesLackKinds,
-            Condition::LackingProtections { .. } => Code::NodesLackProtections,
+            Condition::GatewaysIgnored { .. } => Code::NodesLackKinds,
             Condition::IdlePolicies { .. } => Code::PoliciesNotEnforced,
             Condition::IdleBgp { .. } => Code::BgpObjectsWithoutEffect,
             Condition::IdleLoadBalancerPool { .. } => Code::IpPoolWithoutEffect,
             Condition::ServiceNotServed { .. } => Code::ServiceNotServed,
-            Condition::LackingServices { .. } => Code::NodesLackServices,
             Condition::GatewayUnavailable { .. } => Code::EgressGatewayUnavailable,
             Condition::GatewayWarning { .. } => Code::EgressGatewayProblem,
             Condition::NoFilter { .. } => Code::BgpFilterMissing,
@@ -338,11 +307,7 @@ impl Condition {
             Condition::NoSession { nodes: names, .. }
             | Condition::IdlePeers { peers: names, .. }
             | Condition::NoTier { policies: names, .. }
-            | Condition::LackingKinds { nodes: names, .. }
-            | Condition::LackingServiceMesh { nodes: names }
-            | Condition::LackingProtections { nodes: names }
-            | Condition::OlderLenders { addresses: names, .. }
-            | Condition::PodsMatchHosts { addresses: names, .. }
+            | Condition::GatewaysIgnored { nodes: names }
             | Condition::TakenSocket { pods: names } => names.count(),
             _ => 1,
         }

@@ -137,7 +137,6 @@ fn decide_node(world: &World) -> Decision {
             .chain(gaps::object_warnings(world))
             .chain(gaps::unreachable_gateways(world))
             .chain(pools::warnings(world))
-            .chain(world.ipam.loans.warnings.iter().cloned())
             .collect(),
         ..Decision::default()
     }

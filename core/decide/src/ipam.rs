@@ -5,7 +5,6 @@ pub(crate) mod borrowing;
 pub(crate) mod calico;
 pub(crate) mod fixed;
 pub(crate) mod loans;
-pub(crate) mod older_agents;
 pub(crate) mod request;
 pub(crate) mod state;
 

@@ -137,7 +137,6 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
         host_ports: node.has_host_ports || !node.fallback_resolvers.is_empty(),
         no_bridged_pods: !node.attachments.contains(&Attachment::Bridge),
         no_routed_pods: !node.attachments.contains(&Attachment::Routed),
-        bypasses_docker_user: out.bypasses_docker_user,
     });
     let mut features: Vec<_> = node.services.iter().map(tartan_dataplane::services::table).collect();
     if node.has_gateways {

@@ -52,11 +52,10 @@ pub use crate::paths::wireguard::wireguard_peers;
 pub use crate::paths::{
     blocked_by_nat, carrier, fallback, ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear,
 };
-pub use crate::policy::warnings::{nodes_ignoring_missing_types, policies_without_types};
 pub use crate::segment::{datapath, stations};
 pub use crate::services::node::infrastructure;
 pub use crate::services::reach::{has_services, is_only_proxy};
-pub use announcements::{LinkAddress, ignored_annotations, link_addresses, unannounced_addresses};
+pub use announcements::{LinkAddress, link_addresses, unannounced_addresses};
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
 pub use explain::service::{ServiceTargets, service_targets};

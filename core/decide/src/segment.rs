@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_dataplane::DatapathSetup;
-use tartan_model::{Cidr, Endpoint, Family, Feature, Mac, Node, NodeId, Path, PodName};
+use tartan_model::{Cidr, Endpoint, Family, Mac, Node, NodeId, Path, PodName};
 use tartan_objects::network::{Network, VxlanDriver};
 use tartan_paths::PathSelection;
 
@@ -96,8 +96,7 @@ pub(crate) fn address_in_use_twice(world: &World, endpoint: &Endpoint) -> Option
 pub(crate) fn segment_choice(world: &World, network: &Network) -> Option<SegmentChoice> {
     let has_sleeve = world.local.sleeve().is_some() && paths::may_take_sleeve(world, network);
     network.is_segment().then(|| {
-        let are_peers_able = world.peers.iter().all(|peer| peer.supports(Feature::StrayPolicy));
-        let peers_evaluate_strays = network.policy && world.local.in_sync() && are_peers_able;
+        let peers_evaluate_strays = network.policy && world.local.in_sync();
         SegmentChoice { pools: network.ranges().collect(), has_sleeve, peers_evaluate_strays }
     })
 }

@@ -14,7 +14,7 @@ use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::label::Labels;
 use tartan_objects::meta::ObjectMeta;
-use tartan_objects::network::{EgressToNode, ExtendedSettings, Network, NetworkError};
+use tartan_objects::network::{Network, NetworkError};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
@@ -80,10 +80,6 @@ pub enum Update {
     /// The state of encryption with a peer, or `None` if the tunnel has no state for the peer any more.
     PeerEncryption(NodeId, Option<PeerEncryption>),
     Network(NetworkName, Option<Network>),
-    /// A network's `spec.egressToNode` setting, from a store that keeps it under a separate key.
-    EgressToNode(NetworkName, Option<EgressToNode>),
-    /// A network's path and encryption settings, from a store that keeps them under a separate key.
-    Transport(NetworkName, Option<ExtendedSettings>),
     /// The number in the name of a network's bridge, restored from the journal.
     Bridge(NetworkName, u32),
     /// An object of a kind that has no variant of its own.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tartan_model::{InterfaceAddress, NodeId, NodeName};
 use tartan_policy::CacheInvalidation;
 
-use crate::ipam::{borrowing, older_agents};
+use crate::ipam::borrowing;
 use crate::policy::inputs::PolicyInputs;
 use crate::update::dirty;
 use crate::{
@@ -74,11 +74,7 @@ impl World {
         let loans = self.services.note_effects(loans);
         let services = dirty(services::finish_batch(self));
         let gateways = dirty(gateways::finish_batch(self));
-        loans
-            .and(policy)
-            .and(services)
-            .and(gateways)
-            .and(dirty(older_agents::update_warnings(self).then_some(Scope::Node)))
+        loans.and(policy).and(services).and(gateways)
     }
 
     /// Sets an address aside for a container that Docker is about to add. Other pods do not get it until

@@ -107,8 +107,7 @@ fn is_called(party: &Party, own: &Option<String>, wanted: &str) -> bool {
 }
 
 impl Flow<'_> {
-    /// Returns true if the flow meets those conditions of the query that older agents ignore, or that depend on records from
-    /// both nodes.
+    /// Returns true if the flow meets the conditions of the query that may depend on records from both nodes.
     pub fn matches(&self, query: &FlowQuery) -> bool {
         let parties = [self.source.party, self.destination.party];
         let traffic = Traffic {

@@ -173,7 +173,7 @@ impl Preview {
         query
     }
 
-    /// Drops the connections of stand-in pods, which older agents cannot evaluate.
+    /// Drops the connections of stand-in pods.
     pub fn remove_stand_ins(&mut self) {
         self.samples = self.samples.iter().filter(|it| !self.is_assumed(&it.key)).cloned().collect();
         self.stand_ins.clear();

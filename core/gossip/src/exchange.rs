@@ -78,7 +78,7 @@ pub enum Input {
     },
     /// Replaces this node's report, which is sent only to members that ask for it.
     Report(Vec<u8>),
-    /// Asks other nodes for their reports. Older releases do not answer.
+    /// Asks other nodes for their reports.
     AskReports {
         /// Identifies the answer to this request.
         ticket: u64,

@@ -326,8 +326,7 @@ impl Mesh {
                 let invitation = self.envelope(Message::Fetch(token)).pack(0);
                 self.outputs.extend(invitation.into_iter().map(|bytes| Output::Send(address, bytes)));
             }
-            // A machine with several addresses also appears to be behind NAT, and may run an older release that does not fetch
-            // messages.
+            // A machine with several addresses also appears to be behind NAT, and can be reached directly.
             if !(is_translated && is_hidden) {
                 let listener = SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
                 self.outputs.push(Output::Send(listener, bytes.clone()));

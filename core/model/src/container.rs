@@ -105,8 +105,7 @@ impl Container {
 
     /// Returns the role by which all nodes select the interface for Services.
     ///
-    /// An internal interface serves only the Services that its containers declare. Older agents ignore replicas, so they do not
-    /// expose such a Service.
+    /// An internal interface serves only the Services that its containers declare.
     pub fn effective_role(&self) -> Cow<'_, ServiceRole> {
         if !self.is_internal {
             return Cow::Borrowed(&self.role);

@@ -18,7 +18,7 @@ pub enum HealthState {
     Degraded,
     /// Pods cannot be added, or are cut off.
     Unhealthy,
-    /// The node's agent is down or of an older release, or the store is unreachable.
+    /// The node's agent is down, or the store is unreachable.
     #[default]
     Unknown,
 }

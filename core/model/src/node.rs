@@ -10,7 +10,7 @@ use thiserror::Error;
 use crate::name::shorten;
 use crate::node_labels::NodeLabels;
 use crate::{
-    AddressLoans, Bandwidth, Cidr, Container, ContainerId, Family, Feature, HealthSummary, HostPort, IfName,
+    AddressLoans, Bandwidth, Cidr, Container, ContainerId, Family, HealthSummary, HostPort, IfName,
     InterfaceAddress, ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, PublicKey, SleeveEnd,
     WireGuardEnd,
 };
@@ -25,8 +25,7 @@ pub struct Node {
     pub name: NodeName,
     /// The node's underlay addresses with their prefix lengths, at most one per family.
     pub addresses: Vec<InterfaceAddress>,
-    /// For a node behind NAT, the addresses that other nodes use to reach it, at most one per family. Releases before 0.2
-    /// ignore this field and use `addresses`.
+    /// For a node behind NAT, the addresses that other nodes use to reach it, at most one per family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_addresses: Vec<IpAddr>,
     /// The NAT in front of the node, as other members of a mesh observe it. There is at most one entry for each family, and
@@ -35,21 +34,21 @@ pub struct Node {
     pub nat: Vec<NatAddress>,
     /// The underlay's MTU in bytes.
     pub mtu: Mtu,
-    /// Labels from the node's configuration. Releases before 0.2 ignore this field.
+    /// Labels from the node's configuration.
     #[serde(default, skip_serializing_if = "NodeLabels::is_empty")]
     pub labels: NodeLabels,
-    /// The node's end of the sleeve (the userspace UDP tunnel). Releases before 0.2 do not publish it.
+    /// The node's end of the sleeve (the userspace UDP tunnel).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleeve: Option<SleeveEnd>,
     /// The peers that do not answer this node through the sleeve, at most [`Node::MAX_UNREACHABLE`]. `None` if the node has no
-    /// sleeve, or runs a release that cannot relay packets for other nodes.
+    /// sleeve.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable: Option<Vec<NodeId>>,
     /// The newest generation of object kinds that the node's agent understands. It is 0 for releases that do not publish this
     /// field.
     #[serde(default)]
     pub knows: u32,
-    /// The node's health summary. Older releases do not publish it.
+    /// The node's health summary.
     #[serde(default, deserialize_with = "HealthSummary::read", skip_serializing_if = "Option::is_none")]
     pub health: Option<Box<HealthSummary>>,
     /// The addresses that the node borrows and lends. `None` if the node does not lend addresses.
@@ -69,11 +68,6 @@ impl Node {
     /// Returns true if the node runs Calico, and has no address of its own in the pod network.
     pub fn is_calico_without_tunnel(&self) -> bool {
         self.id.runs_calico() && self.loans.is_none()
-    }
-
-    /// Returns true if the node's agent can authenticate without a password.
-    pub fn supports_node_keys(&self) -> bool {
-        self.supports(Feature::NodeKeys) && !self.is_unmigrated()
     }
 
     /// Returns the public keys that the node publishes.
@@ -159,24 +153,15 @@ pub struct PathProperties {
     pub is_userspace: bool,
     /// True if the path can encrypt on every kernel.
     pub always_encrypts: bool,
-    /// The feature that an agent needs to read the path's name in the store.
-    pub feature: Option<Feature>,
 }
 
 impl Path {
     pub const fn properties(self) -> PathProperties {
         match self {
-            Path::Direct | Path::Vxlan => {
-                PathProperties { is_userspace: false, always_encrypts: false, feature: None }
+            Path::Direct | Path::Vxlan | Path::WireGuard => {
+                PathProperties { is_userspace: false, always_encrypts: false }
             }
-            Path::WireGuard => PathProperties {
-                is_userspace: false,
-                always_encrypts: false,
-                feature: Some(Feature::WireGuard),
-            },
-            Path::Sleeve | Path::Relay => {
-                PathProperties { is_userspace: true, always_encrypts: true, feature: Some(Feature::Sleeve) }
-            }
+            Path::Sleeve | Path::Relay => PathProperties { is_userspace: true, always_encrypts: true },
         }
     }
 }

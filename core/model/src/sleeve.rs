@@ -4,6 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -58,14 +59,8 @@ impl FromStr for PublicKey {
     type Err = InvalidPublicKey;
     fn from_str(text: &str) -> Result<PublicKey, InvalidPublicKey> {
         let refused = || InvalidPublicKey(shorten(text));
-        let is_hex = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let half = |text: Option<&str>| text.and_then(|text| u128::from_str_radix(text, 16).ok());
-        let (high, low) = (half(text.get(..32)), half(text.get(32..)));
-        let (high, low) = high.zip(low).filter(|_| is_hex).ok_or_else(refused)?;
-        let mut bytes = [0; 32];
-        let parts = high.to_be_bytes().into_iter().chain(low.to_be_bytes());
-        bytes.iter_mut().zip(parts).for_each(|(to, from)| *to = from);
-        Ok(PublicKey(bytes))
+        let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).map_err(|_| refused())?;
+        Ok(PublicKey(bytes.try_into().map_err(|_| refused())?))
     }
 }
 
@@ -84,7 +79,7 @@ impl From<PublicKey> for String {
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        HEXLOWER_PERMISSIVE.encode_write(&self.0, f)
     }
 }
 

@@ -1,9 +1,10 @@
 //! ClusterNetwork: the object that configures a pod network for all nodes.
 
-mod extended_settings;
+mod defaults;
 mod fast_path;
 mod metadata;
 mod preset;
+mod separate;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,10 +20,12 @@ use thiserror::Error;
 pub use crate::bgp::{Bgp, BgpRole, BgpRouter, MAX_BGP_PEERS};
 use crate::calico::{Checked, ObjectSelector};
 use crate::written::Ignored;
-pub use extended_settings::{ExtendedSettings, SeparateSettings};
+use defaults::Defaults;
+pub use defaults::StoreKind;
 pub use fast_path::FastPath;
 pub use metadata::Metadata;
 pub use preset::Preset;
+pub use separate::{SeparateSettings, TransportSettings};
 pub use settings::Settings;
 
 /// The API version of the objects that Tartan defines.
@@ -130,22 +133,20 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<bool>,
     /// `policy` or `allow`: whether egress policies apply to traffic from pods to their own node
-    /// (docs/guides/network-policy.md#pods-and-their-own-node). `apply` sets it when it enables policies;
-    /// networks that were stored without it keep `allow`. Default: `policy` for new networks with policy.
+    /// (docs/guides/network-policy.md#pods-and-their-own-node). Default: `policy`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress_to_node: Option<EgressToNode>,
     /// `off`, `preferred` or `required`: whether packets between nodes are encrypted (docs/guides/encryption.md). The
-    /// strictest value of all networks applies. Default: `off`. A new `weave` network gets `required`; a `weave` network
-    /// that was stored without this key uses `preferred`.
+    /// strictest value of all networks applies. Default: `off`; `weave`: `required`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     /// `nodeKeys` or `password`: how nodes prove their identity for encryption (docs/guides/encryption.md). It applies to all
-    /// networks, and `password` takes precedence. Default: a new network in Kubernetes or etcd gets `nodeKeys`, or
-    /// `password` if one is configured; a network that was stored without this key uses `password`.
+    /// networks, and `password` takes precedence. Default: `password`. In etcd and with the Kubernetes manifest,
+    /// the first network gets `nodeKeys` unless a password is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authentication: Option<Authentication>,
     /// Whether encrypted traffic tries WireGuard before the sleeve, although `paths` does not list it. Needs node keys.
-    /// Default: a new network with node keys gets `true`; a network that was stored without this key uses `false`.
+    /// Default: `true` with `authentication: nodeKeys`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wireguard_fallback: Option<bool>,
     /// Whether policies can match HTTP requests and certificates, which pod proxies check with the agent
@@ -153,20 +154,19 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_mesh: Option<bool>,
     /// `auto` or `off`: whether nodes forward established flows through a cache in BPF (docs/guides/fast-path.md).
-    /// Default: a new network gets `auto`; a network that was stored without this key uses `off`.
+    /// Default: `auto`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPath>,
     /// Whether nodes record their pods' connections for `tartan flows` and `tartan ui` (docs/guides/flow-log.md).
-    /// Default: a new network gets `true`; a network that was stored without this key uses `false`.
+    /// Default: `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flow_log: Option<bool>,
     /// `uplink` or `block`: whether a node connects to pods on the path `direct` from its uplink address, or from its
-    /// address in the pod network (docs/guides/bgp.md#source-address-of-nodes). Default: a new `calico` network gets
-    /// `uplink`; a network that was stored without this key uses `block`.
+    /// address in the pod network (docs/guides/bgp.md#source-address-of-nodes). Default: `block`; `calico`: `uplink`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_source_address: Option<NodeSourceAddress>,
-    /// Whether Tartan implements Services, in place of kube-proxy (docs/guides/services.md). Default: a new network
-    /// outside Kubernetes gets `true`; a network that was stored without this key uses `false`.
+    /// Whether Tartan implements Services, in place of kube-proxy (docs/guides/services.md). Default: `true`; in
+    /// Kubernetes: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub services: Option<bool>,
     /// The ranges from which Services get their addresses outside Kubernetes. Default: 10.243.0.0/16, unless a pool
@@ -182,45 +182,37 @@ pub struct Spec {
     pub lookup_grace_seconds: Option<u32>,
     /// Whether a pod's connections to an address restart `lookupGraceSeconds` for that address
     /// (docs/guides/dns-names.md#how-long-an-address-is-allowed).
-    /// Default: a new network gets `true`; a network that was stored without this key uses `false`.
+    /// Default: `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lookup_renewal: Option<bool>,
-    /// Whether nodes announce a LoadBalancer address on any interface that has its subnet, and not only on the uplink
-    /// (docs/guides/load-balancers.md#interfaces-and-nodes).
-    /// Default: a new network gets `true`; a network that was stored without this key uses `false`.
+    /// Has no effect. `tartan apply` accepts only the default. Default: `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub announce_on_all_interfaces: Option<bool>,
-    /// Whether all rules in Docker's chain `DOCKER-USER` apply to pods (docs/guides/egress.md#docker). `true` applies once
-    /// every network has it. Default: a new network gets `true`; a network that was stored without this key uses `false`.
+    /// Has no effect. `tartan apply` accepts only the default. Default: `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub docker_user_rules: Option<bool>,
     /// Whether Kubernetes nodes claim blocks anywhere in the pools, as Calico does, instead of using their `podCIDRs`. Only then
     /// can they share a pool with Calico's nodes. Default: `false`.
     #[serde(rename = "ignorePodCIDRs", skip_serializing_if = "Option::is_none")]
     pub ignore_pod_cidrs: Option<bool>,
-    /// `both` or `fromRules`: the directions that a policy of `crd.projectcalico.org/v1` isolates if it has no `types`
-    /// (docs/guides/moving-from-calico.md#policies-without-types). `both` applies once every network has it.
-    /// Default: a new network gets `both`; a network that was stored without this key uses `fromRules`.
+    /// Has no effect. `tartan apply` accepts only the default. Default: `both`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing_policy_types: Option<MissingPolicyTypes>,
 }
 
-/// The directions that a policy in Calico's stored form applies to if it has no `types`.
+/// The values of `missingPolicyTypes` in files and stored networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MissingPolicyTypes {
-    /// Ingress and egress, as in Felix.
     Both,
-    /// The directions that have rules, as if `calicoctl` had written the policy.
     FromRules,
 }
 
 /// The source address of a node's own connections to pods on the path `direct`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeSourceAddress {
     /// The node's address in the pod network, as on all other paths.
-    #[default]
     Block,
     /// The node's address on the underlay.
     Uplink,
@@ -378,9 +370,8 @@ pub struct Network {
     pub mtu: MtuChoice,
     /// True if network policies are enforced for the network's pods.
     pub policy: bool,
-    /// Whether egress policies apply to traffic from pods to their own node. `None` (never set) allows all such
-    /// traffic.
-    pub egress_to_node: Option<EgressToNode>,
+    /// Whether egress policies apply to traffic from pods to their own node.
+    pub egress_to_node: EgressToNode,
     /// Whether traffic between nodes is encrypted.
     pub encryption: Encryption,
     /// How nodes prove their identity. `None` leaves the choice to the other networks.
@@ -399,10 +390,6 @@ pub struct Network {
     pub lookup_grace_seconds: u32,
     /// True if a pod's connections to an address restart the grace period.
     pub lookup_renewal: bool,
-    /// True if LoadBalancer addresses are also announced in the subnets of other interfaces than the uplink.
-    pub announce_on_all_interfaces: bool,
-    /// True if all rules in `DOCKER-USER` apply to pods.
-    pub docker_user_rules: bool,
     /// True if nodes claim blocks although Kubernetes assigns `podCIDRs`.
     pub ignore_pod_cidrs: bool,
     /// Whether nodes may forward established flows through the BPF flow cache.
@@ -411,8 +398,6 @@ pub struct Network {
     pub flow_log: bool,
     /// The source address of nodes' own connections to pods on the path `direct`.
     pub node_source_address: NodeSourceAddress,
-    /// The directions of stored Calico policies without `types`. `None` (never set) takes them from the rules.
-    pub missing_policy_types: Option<MissingPolicyTypes>,
 }
 
 /// Settings that apply to a single pool of a network.
@@ -475,6 +460,21 @@ pub enum NetworkError {
         "spec.paths: the path wireguard carries no Ethernet frames; remove it, or set attachment: routed"
     )]
     WireGuardInSegment,
+    #[error(
+        "spec.dockerUserRules: the rules in DOCKER-USER always apply to pods, because bypassing them opens ports; \
+         remove the key, and allow the pools in that chain"
+    )]
+    BypassesDockerUser,
+    #[error(
+        "spec.missingPolicyTypes: a policy without types always isolates both directions, as in Calico; \
+         remove the key, and add types to such policies"
+    )]
+    TypesFromRules,
+    #[error(
+        "spec.announceOnAllInterfaces: an address is always announced on the interface that has its subnet; \
+         remove the key, and limit the interfaces with the IPPool's annotation tartan.dev/announce-on"
+    )]
+    AnnouncesOnlyOnUplink,
 }
 
 impl ClusterNetwork {
@@ -484,7 +484,9 @@ impl ClusterNetwork {
     /// Fails if the settings are invalid, regardless of the cluster's state.
     pub fn resolve(&self) -> Result<Network, NetworkError> {
         let spec = &self.spec;
-        let preset = spec.preset.unwrap_or(Preset::Flannel);
+        let preset = spec.preset();
+        // The other stores never return a network without `services`.
+        let defaults = Defaults::of(spec, StoreKind::Kubernetes);
         let fabric = spec.fabric.unwrap_or(preset.fabric());
         if fabric != Fabric::Bgp && spec.bgp.is_some() {
             return Err(NetworkError::BgpUnused);
@@ -504,104 +506,55 @@ impl ClusterNetwork {
             masquerade: spec.masquerade.unwrap_or(true),
             masquerade_exempt: spec.masquerade_exempt.clone().unwrap_or_default(),
             mtu: spec.mtu.unwrap_or(MtuChoice::Auto),
-            policy: spec.policy.unwrap_or(preset.policy()),
-            egress_to_node: spec.egress_to_node,
-            encryption: spec.encryption.unwrap_or(preset.encryption()),
+            policy: spec.enforces_policies(),
+            egress_to_node: spec.egress_to_node.unwrap_or(defaults.egress_to_node),
+            encryption: spec.encryption.unwrap_or(defaults.encryption),
             authentication: spec.authentication,
-            wireguard_fallback: spec.wireguard_fallback.unwrap_or(false),
+            wireguard_fallback: spec.wireguard_fallback.unwrap_or(defaults.wireguard_fallback),
             service_mesh: spec.service_mesh.unwrap_or(false),
-            services: spec.services.unwrap_or(false),
+            services: spec.services.unwrap_or(defaults.services),
             service_ranges: spec.service_ranges.clone().unwrap_or_default(),
             trusted_resolvers: match &spec.trusted_resolvers {
                 Some(list) if list.is_empty() => return Err(NetworkError::NoResolvers),
                 list => list.clone().unwrap_or_default(),
             },
             lookup_grace_seconds: spec.lookup_grace_seconds.unwrap_or(LOOKUP_GRACE_SECONDS),
-            lookup_renewal: spec.lookup_renewal.unwrap_or_default(),
-            announce_on_all_interfaces: spec.announce_on_all_interfaces.unwrap_or_default(),
-            docker_user_rules: spec.docker_user_rules.unwrap_or_default(),
+            lookup_renewal: spec.lookup_renewal.unwrap_or(defaults.lookup_renewal),
             ignore_pod_cidrs: spec.ignore_pod_cidrs.unwrap_or_default(),
-            fast_path: spec.fast_path.unwrap_or_default(),
-            flow_log: spec.flow_log.unwrap_or_default(),
-            node_source_address: spec.node_source_address.unwrap_or_default(),
-            missing_policy_types: spec.missing_policy_types,
+            fast_path: spec.fast_path.unwrap_or(defaults.fast_path),
+            flow_log: spec.flow_log.unwrap_or(defaults.flow_log),
+            node_source_address: spec.node_source_address.unwrap_or(defaults.node_source_address),
         };
         network.check()?;
         Ok(network)
     }
 
-    /// Fills in the unset values that are chosen only once: the block sizes, and `egressToNode` when the network starts
-    /// to enforce policies. A network that already enforces policies keeps its stored `egressToNode`.
-    pub fn complete(&mut self, stored: Option<&ClusterNetwork>) {
-        let begins = self.enforces_policies() && !stored.is_some_and(ClusterNetwork::enforces_policies);
-        let kept = stored.and_then(|stored| stored.spec.egress_to_node);
-        let chosen = kept.or(begins.then_some(EgressToNode::Policy));
-        self.spec.egress_to_node = self.spec.egress_to_node.or(chosen);
-        let stored = stored.and_then(|stored| stored.resolve().ok());
-        self.size_blocks(stored.as_ref());
-    }
-
-    /// Records the defaults of a new network, and keeps them when the same file is applied again. Call it only where the
-    /// network is written: a stored network without these values has older defaults.
-    pub fn record_defaults(&mut self, stored: Option<&ClusterNetwork>) {
-        let recorded = stored.map_or(Some(FastPath::Auto), |stored| stored.spec.fast_path);
-        self.spec.fast_path = self.spec.fast_path.or(recorded);
-        self.spec.flow_log = self.spec.flow_log.or(stored.map_or(Some(true), |stored| stored.spec.flow_log));
-        self.spec.services = self.spec.services.or(stored.and_then(|stored| stored.spec.services));
-        let for_calico = (self.spec.preset == Some(Preset::Calico)).then_some(NodeSourceAddress::Uplink);
-        let recorded = stored.map_or(for_calico, |stored| stored.spec.node_source_address);
-        self.spec.node_source_address = self.spec.node_source_address.or(recorded);
-        let recorded =
-            stored.map_or(Some(MissingPolicyTypes::Both), |stored| stored.spec.missing_policy_types);
-        self.spec.missing_policy_types = self.spec.missing_policy_types.or(recorded);
-        let recorded = stored.map_or(Some(true), |stored| stored.spec.lookup_renewal);
-        self.spec.lookup_renewal = self.spec.lookup_renewal.or(recorded);
-        let recorded = stored.map_or(Some(true), |stored| stored.spec.announce_on_all_interfaces);
-        self.spec.announce_on_all_interfaces = self.spec.announce_on_all_interfaces.or(recorded);
-        let recorded = stored.map_or(Some(true), |stored| stored.spec.docker_user_rules);
-        self.spec.docker_user_rules = self.spec.docker_user_rules.or(recorded);
-        let is_weave = |spec: &Spec| spec.preset == Some(Preset::Weave);
-        let keeps = |stored: &ClusterNetwork| {
-            is_weave(&stored.spec) && stored.spec.encryption == Some(Encryption::Required)
-        };
-        if is_weave(&self.spec) && stored.is_none_or(keeps) {
-            self.spec.encryption.get_or_insert(Encryption::Required);
-        }
-    }
-
-    /// Records how nodes authenticate. A stored network keeps its values, and a new one gets the mode `default`, if any.
-    pub fn record_authentication(
-        &mut self,
-        stored: Option<&ClusterNetwork>,
-        default: Option<Authentication>,
-    ) {
-        let spec = &mut self.spec;
-        spec.authentication = spec.authentication.or(stored.map_or(default, |it| it.spec.authentication));
-        let for_new = (spec.authentication == Some(Authentication::NodeKeys)).then_some(true);
-        spec.wireguard_fallback =
-            spec.wireguard_fallback.or(stored.map_or(for_new, |it| it.spec.wireguard_fallback));
-    }
-
     /// Fills in unset block sizes. A pool that `known` already has keeps its block size, and other pools get the
     /// preset's.
     pub fn size_blocks(&mut self, known: Option<&Network>) {
-        let preset = self.spec.preset.unwrap_or(Preset::Flannel);
+        let preset = self.spec.preset();
         for pool in self.spec.pools.iter_mut().flatten() {
             let mut known = known.into_iter().flat_map(|known| &known.pools);
             let kept = known.find(|known| known.cidr() == pool.cidr()).map(Pool::block_size);
             *pool = sized(pool.clone(), kept, preset);
         }
     }
+}
+
+impl Spec {
+    fn preset(&self) -> Preset {
+        self.preset.unwrap_or(Preset::Flannel)
+    }
 
     fn enforces_policies(&self) -> bool {
-        self.spec.policy.unwrap_or(self.spec.preset.unwrap_or(Preset::Flannel).policy())
+        self.policy.unwrap_or(self.preset().policy())
     }
 }
 
 impl Network {
     /// Returns true if egress policies apply to traffic from a pod to its own node.
     pub fn has_policy_to_node(&self) -> bool {
-        self.policy && self.egress_to_node == Some(EgressToNode::Policy)
+        self.policy && self.egress_to_node == EgressToNode::Policy
     }
 
     /// Returns true if agents must know the pods of other nodes to run this network.

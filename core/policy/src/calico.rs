@@ -9,13 +9,12 @@ use tartan_objects::calico::{
     CalicoPolicySpec, CalicoRule, EntityRule, IcmpMatch, ObjectSelector, ProfileSpec, ServiceAccountMatch,
 };
 use tartan_objects::http::RequestMatch;
-use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::policy::{Direction as Type, Ports as WrittenPorts};
 
 use crate::Selector;
 use crate::form::{PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, Tier, Traffic};
 use crate::kubernetes::{ports, within};
-use crate::labels::{ACCOUNT, ACCOUNT_PREFIX, LabelMap, NAMESPACE, NAMESPACE_PREFIX};
+use crate::labels::{ACCOUNT, ACCOUNT_PREFIX, NAMESPACE, NAMESPACE_PREFIX};
 use crate::ports::{ICMP, WITH_PORTS};
 use crate::request::decode_path_patterns;
 use crate::services::Services;
@@ -28,13 +27,12 @@ pub(crate) fn policy(
     tier: Tier,
     services: &Services,
     has_certificates: bool,
-    missing_types: MissingPolicyTypes,
 ) -> Policy {
     let namespace = id.namespace.as_ref();
     let of_accounts = parsed(spec.service_account_selector.as_ref()).map(on_accounts);
     let of_namespaces = parsed(spec.namespace_selector.as_ref()).map(on_namespaces);
     let own = own_selector(spec);
-    let types = spec.directions(missing_types);
+    let types = spec.directions();
     let selectors = [own, of_accounts, of_namespaces].into_iter().flatten();
     let selector = selectors.fold(Selector::All, Selector::and);
     let rules = |kind, direction: Direction, rules: &[CalicoRule]| {
@@ -59,7 +57,7 @@ pub(crate) fn policy(
 
 /// Returns a policy's `selector`. Beside a selector for namespaces or service accounts, Calico restricts `all()` to the
 /// endpoints that have one, so that a negation there selects no host endpoint.
-pub(crate) fn own_selector(spec: &CalicoPolicySpec) -> Option<Selector> {
+fn own_selector(spec: &CalicoPolicySpec) -> Option<Selector> {
     let selector = parsed(spec.selector.as_ref())?;
     if spec.namespace_selector.is_some() {
         Some(replace_all(selector, NAMESPACE))
@@ -68,14 +66,6 @@ pub(crate) fn own_selector(spec: &CalicoPolicySpec) -> Option<Selector> {
     } else {
         Some(selector.clone())
     }
-}
-
-/// Returns true if a global policy's selectors for namespaces and service accounts match an endpoint that has neither.
-pub(crate) fn may_select_hosts(spec: &CalicoPolicySpec) -> bool {
-    let no_labels = LabelMap::new();
-    let of_accounts = parsed(spec.service_account_selector.as_ref()).map(on_accounts);
-    let of_namespaces = parsed(spec.namespace_selector.as_ref()).map(on_namespaces);
-    of_accounts.iter().chain(&of_namespaces).all(|selector| selector.matches(&no_labels))
 }
 
 /// Replaces each `all()` in a selector with `has(label)`.

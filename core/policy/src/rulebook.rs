@@ -14,7 +14,6 @@ use std::sync::{Arc, OnceLock};
 use tartan_model::{DomainName, Name, ObjectName, PolicyName};
 use tartan_objects::calico::{RuleAction, StagedAction};
 use tartan_objects::label::Labels;
-use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
@@ -54,7 +53,6 @@ pub struct Rulebook<K> {
     is_staged: bool,
     /// True if rules may match HTTP requests and client certificates, and AuthorizationPolicies are enforced.
     has_service_mesh: bool,
-    missing_types: MissingPolicyTypes,
     /// The pod address pools, without the addresses that nodes have in them.
     pools: AddressRanges,
     invalidation: CacheInvalidation,
@@ -89,7 +87,6 @@ impl<K> Default for Rulebook<K> {
             stale: Stale::default(),
             is_staged: false,
             has_service_mesh: false,
-            missing_types: MissingPolicyTypes::Both,
             pools: AddressRanges::default(),
             invalidation: CacheInvalidation::default(),
             criteria: OnceLock::new(),
@@ -160,27 +157,6 @@ impl<K: Key> Rulebook<K> {
             Some(object) => self.objects.insert(key, object),
             None => self.objects.remove(&key),
         };
-    }
-
-    /// Sets the directions of stored Calico policies without `types`. The change takes effect at the next
-    /// [`Rulebook::settle`].
-    pub fn set_missing_types(&mut self, missing_types: MissingPolicyTypes) {
-        if self.missing_types != missing_types {
-            self.missing_types = missing_types;
-            let affected = self.policies_without_types();
-            self.stale.policies.extend(affected);
-        }
-    }
-
-    /// Returns the policies whose directions depend on [`Rulebook::set_missing_types`].
-    pub fn policies_without_types(&self) -> Vec<PolicyId> {
-        let mut policies = Vec::new();
-        for ((kind, name), object) in &self.objects {
-            if object.calico_policy().is_some_and(|spec| spec.depends_on_missing_types()) {
-                policies.push(PolicyId::of(*kind, name));
-            }
-        }
-        policies
     }
 
     /// Sets or (with None) clears a Service's backends. Known backends take precedence over the pods that the Service's
@@ -476,7 +452,7 @@ impl<K: Key> Rulebook<K> {
         let tier = self.tier(tier_of(object)?);
         let calico = |id, spec, tier| Policy {
             stored_name: object.stored_name().cloned(),
-            ..calico::policy(id, spec, tier, services, self.has_service_mesh, self.missing_types)
+            ..calico::policy(id, spec, tier, services, self.has_service_mesh)
         };
         let is_set = |action| self.is_staged && action == StagedAction::Set;
         match object.as_ref() {

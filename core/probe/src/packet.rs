@@ -28,8 +28,7 @@ pub struct Echo {
     pub sequence: u16,
     /// The probe's nonce.
     pub nonce: u64,
-    /// The paths between the two nodes that lose packets, according to the sender of the request. Release 0.1.0 does not send
-    /// this field, which decodes as the empty set.
+    /// The paths between the two nodes that lose packets, according to the sender of the request.
     pub lossy: PathSet,
     /// True if the message is padded, to test large packets.
     pub is_padded: bool,

@@ -146,10 +146,6 @@ impl Service {
         !self.uid.is_empty()
     }
 
-    pub fn has_metallb_annotation(&self) -> bool {
-        self.annotations.keys().any(|key| metallb::is_annotation(key))
-    }
-
     pub fn namespace(&self) -> &str {
         self.name.namespace.as_ref().map_or("", |namespace| namespace.as_str())
     }

@@ -136,7 +136,7 @@ impl Engine {
             peer.sessions().for_each(|session| self.by_session.add(session, at));
             config.routes.iter().for_each(|range| self.routes.add(*range, at));
             config.sources.iter().for_each(|source| self.sources.add(Cidr::host(*source), at));
-            // Skip peers without an `unreachable` list: they run an older release, which would drop Ethernet frames.
+            // A peer without an `unreachable` list is not ready for Ethernet frames.
             if config.unreachable.is_some() {
                 config.macs.iter().for_each(|mac| self.macs.add(*mac, at));
                 self.flooded.extend(config.gets_floods.then_some(at));

@@ -91,8 +91,8 @@ pub struct TunnelPeer {
     pub is_fallback: bool,
     /// True if other nodes may relay datagrams to the peer when it does not answer directly.
     pub may_relay: bool,
-    /// The nodes that the peer cannot reach. `None` if the peer runs an older release that supports neither Ethernet frames nor
-    /// relayed datagrams, so that neither is sent to it.
+    /// The nodes that the peer cannot reach. `None` if it has published no list: it then gets neither Ethernet frames nor
+    /// relayed datagrams.
     pub unreachable: Option<Vec<NodeId>>,
     /// The keys that encrypt frames from now on. The peer must already accept them. Without keys, frames are unencrypted.
     pub keys: Option<PeerKeys>,

@@ -186,7 +186,7 @@ spec:
                 type: string
                 enum: [policy, allow]
               missingPolicyTypes:
-                description: Whether a policy of crd.projectcalico.org/v1 without types isolates both directions, or those with rules.
+                description: Has no effect. A policy of crd.projectcalico.org/v1 without types isolates both directions.
                 type: string
                 enum: [both, fromRules]
               masquerade:
@@ -283,7 +283,7 @@ spec:
                 type: string
                 enum: [nodeKeys, password]
               wireguardFallback:
-                description: Whether encrypted traffic tries WireGuard before the sleeve. It needs node keys. The default is false.
+                description: Whether encrypted traffic tries WireGuard before the sleeve. It needs node keys, and is the default with them.
                 type: boolean
               encryption:
                 description: "Whether packets between nodes are encrypted: off, preferred or required."
@@ -292,12 +292,12 @@ spec:
                 enum: ["off", preferred, required, false]
               fastPath:
                 description: >-
-                  Whether nodes forward established flows through a cache in BPF: auto or off. A network without a value is off.
+                  Whether nodes forward established flows through a cache in BPF: auto or off. The default is auto.
                 # A bare `off` reaches the API server as the boolean.
                 x-kubernetes-preserve-unknown-fields: true
                 enum: [auto, "off", false]
               flowLog:
-                description: Whether nodes record their pods' connections. A network without a value is not logged.
+                description: Whether nodes record their pods' connections. The default is true.
                 type: boolean
               services:
                 description: Whether Tartan implements Services in place of kube-proxy. The default is false.
@@ -318,13 +318,13 @@ spec:
                 minimum: 0
                 maximum: 4294967295
               lookupRenewal:
-                description: Whether a pod's connections to an address restart lookupGraceSeconds. A new network gets true.
+                description: Whether a pod's connections to an address restart lookupGraceSeconds. The default is true.
                 type: boolean
               announceOnAllInterfaces:
-                description: Whether LoadBalancer addresses are also announced on other interfaces than the uplink. A new network gets true.
+                description: Has no effect. A LoadBalancer address is announced on any interface that has its subnet.
                 type: boolean
               dockerUserRules:
-                description: Whether all rules in Docker's chain DOCKER-USER apply to pods. A new network gets true.
+                description: Has no effect. All rules in Docker's chain DOCKER-USER apply to pods.
                 type: boolean
               ignorePodCIDRs:
                 description: Whether nodes claim blocks anywhere in the pools, as Calico does, instead of using their podCIDRs.

@@ -153,7 +153,6 @@ spec:
         image: {{ toJson .Values.image }}
         command: [tartan, create-network, /etc/tartan/network.yaml]
         env:
-        # Variables instead of flags, because the images of earlier releases ignore them.
         - {name: TARTAN_NETWORK_STEP, value: update}
 {{- if $isRelease }}
         - {name: TARTAN_WAIT_FOR_NETWORK, value: "true"}

@@ -335,7 +335,6 @@ spec:
         image: {{ toJson .Values.image }}
         command: [tartan, create-network, /etc/tartan/network.yaml]
         env:
-        # A variable instead of a flag, because the images of earlier releases ignore it.
         - {name: TARTAN_NETWORK_STEP, value: create}
 {{- if .Values.apiServerHost }}
         - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson .Values.apiServerHost }} }

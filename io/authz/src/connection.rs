@@ -7,10 +7,11 @@
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper::rt::Executor;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
@@ -41,14 +42,14 @@ impl Streams {
     }
 
     fn check(&self) -> io::Result<()> {
-        let is_over_limit = self.0.lock().unwrap_or_else(PoisonError::into_inner).is_over_limit;
+        let is_over_limit = self.0.lock().is_over_limit;
         if is_over_limit { Err(io::Error::other("the pod has too many streams")) } else { Ok(()) }
     }
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     fn execute(&self, stream: F) {
-        let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.0.lock();
         while running.tasks.try_join_next().is_some() {}
         running.is_over_limit |= running.tasks.len() >= running.peak.amount() && !running.peak.grow(1);
         if !running.is_over_limit {

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::os::unix::net::UnixListener;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::body::Incoming;
@@ -13,6 +13,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use tartan_threads::Runtime;
 use tokio::net::{UnixListener as AsyncListener, UnixStream};
 use tokio::task::JoinSet;
@@ -115,7 +116,7 @@ impl Server {
 
 impl Pods {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, JoinSet<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Serves a connection, unless its pod was closed meanwhile.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteType;
-use tartan_bpf::{BpfError, CacheUsage, Pins};
+use tartan_bpf::{BpfError, CacheUsage, Pins, Subject};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{
     Connection, DockerHost, FastPathSetup, ForeignChain, ForeignNat, KernelState, LinkKind, NetnsToken,
@@ -564,6 +564,26 @@ impl Kernel {
     /// Returns true if a sysctl of [`Kernel::enable_sysctl`] was written since the last call.
     pub fn take_sysctl_written(&mut self) -> bool {
         std::mem::take(&mut self.is_sysctl_written)
+    }
+
+    /// Removes the flows of these addresses from the flow cache.
+    pub fn invalidate_flows(&mut self, addresses: &BTreeSet<IpAddr>) {
+        let mut affected = Affected::default();
+        addresses.iter().for_each(|address| affected.add(Some(vec![Subject::Address(*address)])));
+        self.fast_path.invalidate(affected);
+    }
+
+    /// Sets a sysctl that no row describes. [`Kernel::release_sysctl`] restores it.
+    ///
+    /// # Errors
+    /// Fails if the sysctl does not exist or cannot be written.
+    pub fn set_sysctl(&mut self, sysctl: &Sysctl) -> Result<(), Refused> {
+        self.settings.set(self.netns.as_ref().map(AsFd::as_fd), sysctl)
+    }
+
+    /// Returns true if this or a previous agent has changed a sysctl, and has not restored it.
+    pub fn has_changed_sysctl(&self, key: &SysctlKey) -> bool {
+        self.settings.before(key).is_some()
     }
 
     /// Restores the original value of a sysctl, if this or a previous agent has changed it.

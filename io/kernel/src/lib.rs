@@ -65,12 +65,15 @@ pub use conntrack::{
 };
 pub use denials::DenialLog;
 pub use echo::{EchoSockets, IcmpMessage, VxlanEcho};
+pub use egress::{floating_egress_addresses, has_egress_table};
 pub use events::KernelEvents;
 pub use fast_path::FastPathError;
 pub use features::is_locked_down;
 pub use kernel::Kernel;
 pub use leftovers::{Leftover, Leftovers};
-pub use lookups::{Messenger, PacketLog, PacketQueue};
+pub use lookups::{
+    Messenger, PacketLog, PacketQueue, clear_learned_addresses, learned_addresses, policy_table_version,
+};
 pub use marks::{Marks, PROTOCOL, supports_address_protocol};
 pub use neighbor_frames::{Heard, NeighborSockets};
 pub use netns::NetnsError;
@@ -79,6 +82,9 @@ pub use packet::PacketSocket;
 pub use previous_network::{HandBack, PreviousNetwork, remove_kube_proxy_rules};
 pub use route_lookup::RouteMatch;
 pub use rtnl::{Dump, Message, Messages, Refused, Request, Rtnl};
+pub use services::{
+    has_services_table, owned_service_addresses, retain_affinities, service_frontends, services_table_failure,
+};
 pub use tartan_bpf::{BpfError, CacheUsage, CachedBytes, Denied, FOLDER as PROGRAMS, Pins};
 pub use tcp::TcpConnection;
 pub use usage::FdbUsage;

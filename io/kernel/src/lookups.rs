@@ -35,22 +35,20 @@ impl Messenger {
     }
 }
 
-impl Kernel {
-    /// Returns the addresses that pods have looked up, each with true if it has expired.
-    ///
-    /// # Errors
-    /// Fails if nftables cannot be read.
-    pub fn learned_addresses(&mut self) -> Result<Vec<(LearnedAddress, bool)>, KernelError> {
-        self.filter.as_mut().map_or(Ok(Vec::new()), |filter| filter.policy.learned())
-    }
+/// Returns the addresses that pods have looked up, each with true if it has expired.
+///
+/// # Errors
+/// Fails if nftables cannot be read.
+pub fn learned_addresses(kernel: &mut Kernel) -> Result<Vec<(LearnedAddress, bool)>, KernelError> {
+    kernel.filter.as_mut().map_or(Ok(Vec::new()), |filter| filter.policy.learned())
+}
 
-    /// Removes all addresses that pods have looked up, if the policy table has any.
-    pub fn clear_learned_addresses(&mut self) {
-        self.filter.iter_mut().for_each(|filter| filter.policy.clear_learned());
-    }
+/// Removes all addresses that pods have looked up, if the policy table has any.
+pub fn clear_learned_addresses(kernel: &mut Kernel) {
+    kernel.filter.iter_mut().for_each(|filter| filter.policy.clear_learned());
+}
 
-    /// Returns a number that changes whenever the policy table may have lost learned addresses.
-    pub fn policy_table_version(&self) -> u64 {
-        self.filter.as_ref().map_or(0, |filter| filter.policy.static_writes)
-    }
+/// Returns a number that changes whenever the policy table may have lost learned addresses.
+pub fn policy_table_version(kernel: &Kernel) -> u64 {
+    kernel.filter.as_ref().map_or(0, |filter| filter.policy.static_writes)
 }

@@ -117,7 +117,7 @@ pub(crate) fn build(
         network.spec.trusted_resolvers.get_or_insert_default().extend(servers);
     }
     agent::ask::<Vec<Applied>>(lab, first, &Request::Apply { objects: vec![network] }, APPLY_TIMEOUT)?;
-    agent::ask::<()>(lab, first, &Request::Wait, APPLY_TIMEOUT)?;
+    agent::ask::<Vec<String>>(lab, first, &Request::Confirm, APPLY_TIMEOUT)?;
     Ok(names)
 }
 

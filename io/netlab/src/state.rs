@@ -49,8 +49,8 @@ pub struct State {
     /// Number of links that the nodes are spread over.
     #[serde(default = "one")]
     pub links: u8,
-    /// Number of interfaces per node. Omitted if it is 1, so that release 0.1.0, which lacks this field, can read the file.
-    #[serde(default = "one", skip_serializing_if = "is_one")]
+    /// Number of interfaces per node.
+    #[serde(default = "one")]
     pub uplinks: u8,
     /// How the nodes are divided into autonomous systems. `None` if the lab has no racks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -115,12 +115,6 @@ pub struct PodState {
     /// True if `lab pod label` has created an object for the pod. That object is deleted together with the pod.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub declared: bool,
-}
-
-/// Returns true for the default of one interface per node, which is also all that older releases support.
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_one(number: &u8) -> bool {
-    *number == 1
 }
 
 fn one() -> u8 {

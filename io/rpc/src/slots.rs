@@ -1,7 +1,9 @@
 //! A closable semaphore that limits the number of connections that are served at once.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
 
 /// A fixed number of slots. Each connection holds one while it is served.
 #[derive(Debug)]
@@ -28,7 +30,8 @@ impl Slots {
     /// Waits for a free slot. Returns `None` once [`Slots::close`] has been called.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Slot> {
         let full = |state: &mut State| !state.closed && state.taken >= self.most;
-        let mut state = self.changed.wait_while(self.lock(), full).unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, full);
         if state.closed {
             return None;
         }
@@ -38,29 +41,24 @@ impl Slots {
 
     /// Stops handing out slots, and wakes all waiters.
     pub(crate) fn close(&self) {
-        self.lock().closed = true;
+        self.state.lock().closed = true;
         self.changed.notify_all();
     }
 
     /// Waits until all slots are free, for at most `longest`.
     pub(crate) fn drain(&self, longest: Duration) {
         let busy = |state: &mut State| state.taken > 0;
-        drop(self.changed.wait_timeout_while(self.lock(), longest, busy));
+        self.changed.wait_while_for(&mut self.state.lock(), busy, longest);
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.lock().closed
-    }
-
-    /// Locks the state. Poisoning is ignored, because a panic cannot leave the counters inconsistent.
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().closed
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.0.lock().taken -= 1;
+        self.0.state.lock().taken -= 1;
         self.0.changed.notify_all();
     }
 }

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::sync::{Arc, Mutex as Lock, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
+use parking_lot::Mutex as Lock;
 use prost::Message;
 use tartan_store::{KEY_MAX, PRIVATE, check_key};
 use tokio::sync::{Mutex, watch};
@@ -264,7 +265,7 @@ impl Client {
     /// Rereads the secret files, so that renewed certificates and passwords are used without a restart. While the files are
     /// being replaced, one may be missing or a key may not match its certificate. The previous secrets are used in that case.
     fn access(&self) -> Arc<ConnectionSettings> {
-        let mut access = self.access.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut access = self.access.lock();
         if let Ok(secrets) = self.files.read()
             && secrets != access.secrets
             && let Ok(renewed) = ConnectionSettings::new(&self.url, secrets)
@@ -315,12 +316,12 @@ impl Client {
 
     /// Returns what has been observed of the store's history so far.
     pub(crate) fn seen(&self) -> ObservedHistory {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.seen.lock().clone()
     }
 
     /// Updates the observed history with `hear`, and wakes the watches if the history has been replaced.
     pub(crate) fn note(&self, record_header: impl FnOnce(&mut ObservedHistory)) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         record_header(&mut seen);
         let epoch = seen.epoch;
         drop(seen);

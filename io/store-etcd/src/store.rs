@@ -304,7 +304,7 @@ async fn mark(client: &Client) -> Result<(), Fault> {
     let mut chance = [0; 16];
     getrandom::fill(&mut chance)
         .map_err(|error| spoilt(format!("cannot get random bytes from the kernel: {error}")))?;
-    let id = chance.iter().map(|byte| format!("{byte:02x}")).collect();
+    let id = data_encoding::HEXLOWER.encode(&chance);
     let text =
         serde_json::to_vec(&Marker { format: FORMAT, id }).map_err(|error| spoilt(error.to_string()))?;
     let txn = TxnRequest {

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
 use nix::sys::eventfd::{EfdFlags, EventFd};
+use parking_lot::{Mutex, MutexGuard};
 use tartan_store::{Change, Entry, Revision, StoreError, Watch};
 use tartan_threads::Runtime;
 use tokio::sync::{mpsc, oneshot};
@@ -125,7 +126,7 @@ impl Drop for EtcdWatch {
 
 impl Shared {
     fn told(&self) -> MutexGuard<'_, PendingUpdates> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.told.lock()
     }
 
     fn tell(&self, tell: impl FnOnce(&mut PendingUpdates)) {

@@ -7,10 +7,10 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use http::HeaderValue;
 use kube::config::AuthInfo;
+use parking_lot::Mutex;
 
 use crate::ConfigError;
 
@@ -36,7 +36,7 @@ impl TokenFile {
     /// Returns the value of the header `Authorization`. While the file is missing or empty, the last token is used
     /// (kubernetes/kubernetes#68164).
     pub(crate) fn header(&self) -> HeaderValue {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if let Ok(header) = read(&self.path) {
             *last = header;
         }

@@ -4,8 +4,8 @@ use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use crate::{Clock, Durability, Revision, StoreError};
@@ -113,7 +113,7 @@ impl Database {
     /// file, which no other agent can see.
     fn session(&self) -> Result<MutexGuard<'_, Session>, Fault> {
         // A poisoned lock is safe to use, because the panic rolled back the open transaction.
-        let session = self.session.lock().unwrap_or_else(PoisonError::into_inner);
+        let session = self.session.lock();
         match std::fs::metadata(&self.path) {
             Ok(metadata) if FileId::from(&metadata) == self.file => Ok(session),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),

@@ -3,7 +3,7 @@
 //! - An object that users write is stored under the prefix of its kind, as in `network/NAME` or `policy/NAMESPACE/NAME`
 //!   ([`ObjectKey`]).
 //! - `deleted/NAME` records that a ClusterNetwork was deleted, and `deleted/KEY` that another object was.
-//! - `egress-to-node/NAME` and `transport/NAME` hold the settings of a ClusterNetwork that release 0.1.0 would reject.
+//! - `egress-to-node/NAME` and `transport/NAME` hold settings of a ClusterNetwork that releases up to 0.4.0 have written.
 //! - `node/ID` describes a node. The node's name is reserved with a lease.
 //! - `block/NETWORK/ADDRESS-LENGTH` records which node owns an address block.
 //! - `endpoint/NODE-ID/CONTAINER/INTERFACE` is a pod's interface on a node.
@@ -22,7 +22,7 @@ pub const NETWORKS: &str = ObjectKind::ClusterNetwork.prefix();
 pub const DELETED: &str = "deleted/";
 /// The prefix of each network's setting for traffic from pods to their own node.
 pub const EGRESS_TO_NODE: &str = "egress-to-node/";
-/// The prefix of the network settings that release 0.1.0 would reject, such as those for the paths to other nodes.
+/// The prefix of the other network settings that releases up to 0.4.0 store separately.
 pub const TRANSPORTS: &str = "transport/";
 /// The prefix of all nodes.
 pub const NODES: &str = "node/";
@@ -40,7 +40,7 @@ pub enum EntryKey {
     Deleted(ObjectKey),
     /// A network's setting for traffic from pods to their own node.
     EgressToNode(NetworkName),
-    /// The settings of a network that release 0.1.0 would reject.
+    /// The other settings of a network that releases up to 0.4.0 store separately.
     Transport(NetworkName),
     /// A node.
     Node(NodeId),

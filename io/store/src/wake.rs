@@ -22,7 +22,7 @@ pub(crate) struct WakeSocket {
     path: PathBuf,
 }
 
-/// The group of watchers to notify when a key changes. Older releases without private keys notify all watchers.
+/// The group of watchers to notify when a key changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Audience {
     /// Watchers of keys that are not private.

@@ -2,26 +2,26 @@
 
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::eventfd::{EfdFlags, EventFd};
+
+use crate::Signal;
 
 /// The sending end of the queue. Sending a command wakes the receiving thread.
 #[derive(Debug)]
 pub struct Commands<T> {
     sender: Sender<T>,
-    wake: Arc<EventFd>,
+    wake: Signal,
 }
 
 /// The receiving end of the queue, owned by the worker thread.
 #[derive(Debug)]
 pub struct Inbox<T> {
     receiver: Receiver<T>,
-    wake: Arc<EventFd>,
+    wake: Signal,
 }
 
 /// Creates a queue, and returns its sending and receiving ends.
@@ -29,8 +29,8 @@ pub struct Inbox<T> {
 /// # Errors
 /// Fails if the eventfd cannot be created.
 pub fn open<T>() -> io::Result<(Commands<T>, Inbox<T>)> {
-    let wake = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
-    let (wake, (sender, receiver)) = (Arc::new(wake), channel());
+    let wake = Signal::new()?;
+    let (sender, receiver) = channel();
     Ok((Commands { sender, wake: wake.clone() }, Inbox { receiver, wake }))
 }
 
@@ -38,7 +38,7 @@ impl<T> Commands<T> {
     /// Sends a command. The command is dropped if the receiving thread has exited.
     pub fn send(&self, command: T) {
         if self.sender.send(command).is_ok() {
-            let _ = self.wake.write(1);
+            self.wake.raise();
         }
     }
 }
@@ -61,7 +61,7 @@ impl<T> Inbox<T> {
         // Read the eventfd only if it is ready. Most wake-ups are for packets, where an extra system call would be a large part
         // of the cost.
         if descriptors.last().is_some_and(|wake| wake.any() != Some(false)) {
-            let _ = self.wake.read();
+            self.wake.take();
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -50,6 +50,8 @@ const LEASES: &str = "kube-node-lease";
 pub struct Agents {
     control: Control,
     programs: Programs,
+    /// The directory of the programs.
+    directory: PathBuf,
 }
 
 /// The cluster configuration that the agents start with.
@@ -69,13 +71,21 @@ impl Agents {
     /// # Errors
     /// Fails with [`Usage`] if the cache is incomplete, and otherwise if an agent does not become healthy in time.
     pub fn up(lab: &LabName, cache: &Cache, setup: Setup<'_>) -> Result<Agents> {
+        Agents::of_build(&crate::programs()?, lab, cache, setup)
+    }
+
+    /// Like [`Agents::up`], with the programs and CRDs of the build in the directory `programs`.
+    ///
+    /// # Errors
+    /// Fails as [`Agents::up`] does.
+    pub fn of_build(programs: &Path, lab: &LabName, cache: &Cache, setup: Setup<'_>) -> Result<Agents> {
         require_root()?;
         if let Some(why) = cache.lacks_api_server(setup.version) {
             bail!(Usage(why));
         }
         let layout = Layout::plain(Family::Ipv4);
         let control = Control { lab: lab.clone(), cache: cache.clone(), version: setup.version, layout };
-        let agents = Agents { control, programs: Programs::within(&crate::programs()?)? };
+        let agents = Agents { control, programs: Programs::within(programs)?, directory: programs.into() };
         agents.build(setup)?;
         Ok(agents)
     }
@@ -83,6 +93,11 @@ impl Agents {
     /// Returns the lab's name.
     pub fn name(&self) -> &LabName {
         &self.control.lab
+    }
+
+    /// Returns the directory of the programs that the agents started with.
+    pub fn programs(&self) -> &Path {
+        &self.directory
     }
 
     /// Returns the control plane.
@@ -159,30 +174,50 @@ impl Agents {
     /// # Errors
     /// Fails if the agent does not stop, or cannot be started.
     pub fn restart_as_in_pod(&self, node: &LabNode) -> Result<PathBuf> {
-        let (lab, files) = (self.name(), self.name().files(node));
+        let lab = self.name();
         agent::end(lab, node, Signal::SIGTERM)?;
         agent::configure(lab, node, STORE)?;
+        agent::start_by(lab, node, &self.wrap_as_in_pod(node, &self.programs.tartand())?)?;
+        wait_until("the script has started the agent", STARTUP_TIMEOUT, || agent::pid(lab, node).is_some())?;
+        Ok(lab.files(node).directory().join("account/token"))
+    }
+
+    /// Runs the manifest's installer on the node `n1`, with this text as the manifest's ClusterNetwork.
+    ///
+    /// # Errors
+    /// Fails with the installer's message.
+    pub fn run_installer(&self, network: &str) -> Result<()> {
+        let node = LabNode::numbered(1);
+        let file = self.name().files(&node).directory().join("network.yaml");
+        fs::write(&file, network)?;
+        let mut command = Command::new(self.programs.tartan());
+        command.args(["lab", "--name", &self.name().to_string(), "node", "exec", node.as_str(), "--"]);
+        command.arg(self.wrap_as_in_pod(&node, &self.programs.tartan())?);
+        run(command.arg("create-network").arg(file))?;
+        Ok(())
+    }
+
+    /// Writes a script that runs `program` with a pod's environment and service account files, and returns its path.
+    fn wrap_as_in_pod(&self, node: &LabNode, program: &Path) -> Result<PathBuf> {
+        let files = self.name().files(node);
         let (account, programs) = (files.directory().join("account"), files.directory().join("bin"));
         [&account, &programs].into_iter().try_for_each(fs::create_dir_all)?;
         fs::copy(self.control.folder().join(AUTHORITY), account.join(AUTHORITY))?;
         fs::write(account.join("namespace"), crate::NAMESPACE)?;
         fs::write(account.join("token"), TOKENS[0])?;
-        // The file's name becomes the name of the agent's process.
-        let mount_point = programs.join("tartand");
+        // The file's name becomes the name of the process.
+        let mount_point = programs.join(program.file_name().unwrap_or_default());
         fs::write(&mount_point, "")?;
         let script = format!(
             "#!/bin/sh\nexport KUBERNETES_SERVICE_HOST={} KUBERNETES_SERVICE_PORT={PORT}\n\
-             exec unshare --mount --propagation slave sh -euc '{WITH_ACCOUNT}' sh {account:?} {:?} {mount_point:?} \"$@\"\n",
+             exec unshare --mount --propagation slave sh -euc '{WITH_ACCOUNT}' sh {account:?} {program:?} {mount_point:?} \"$@\"\n",
             self.control.proxy()?,
-            self.programs.tartand(),
         );
         // The lab finds an agent by its process name, so the wrapper script needs a different name.
         let wrapper = programs.join("as-in-pod");
         fs::write(&wrapper, script)?;
         fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
-        agent::start_by(lab, node, &wrapper)?;
-        wait_until("the script has started the agent", STARTUP_TIMEOUT, || agent::pid(lab, node).is_some())?;
-        Ok(account.join("token"))
+        Ok(wrapper)
     }
 
     /// Waits until every agent is healthy and has found all others.

@@ -26,26 +26,6 @@ pub struct Fill<'a> {
     pub add: &'a (dyn Fn(&str, &str) -> bool + Sync),
 }
 
-/// Runs the older agent from the directory `old` on one of four nodes, and fills the pool from the other three.
-pub fn fill_beside_older_agent(lab: &Lab, old: &Path, add: &(dyn Fn(&str, &str) -> bool + Sync)) {
-    // The block has only two spare addresses for nodes that borrow from it, so the third such node took a pod address. Run the
-    // older agent on that node: it releases the address, which makes the whole pool available to pods.
-    let has_pod_address = |node: &&str| {
-        lab.blocks("n1", node)
-            .iter()
-            .any(|block| !["10.9.0.0/27", "10.9.0.1/32", "10.9.0.31/32"].contains(&block.as_str()))
-    };
-    let find = || ["n1", "n2", "n3", "n4"].into_iter().find(has_pod_address);
-    assert!(holds_within(TIMEOUT, || find().is_some()), "{}", lab.verb("n1", &["ipam"]).stdout);
-    let older = find().expect("the node was just found");
-    lab.end_agent(older, Signal::SIGTERM);
-    lab.start_agent_of(old, older);
-    let others = ["n1", "n2", "n3", "n4"].into_iter().filter(|node| *node != older);
-    let nodes: Vec<(&str, &Path)> = others.map(|node| (node, lab.programs())).collect();
-    Fill { lab, nodes: &nodes, add }.check(0);
-    assert!(!add(older, "late"), "the older agent has assigned an address of a full pool");
-}
-
 impl Fill<'_> {
     /// Fills the pool, empties it, and fills it again from the last node. Returns how many agents were killed.
     ///

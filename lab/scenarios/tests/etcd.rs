@@ -90,8 +90,8 @@ fn agents_restore_lost_entries_after_a_wipe_or_snapshot_restore() {
 
     lab.lab(&["store", "wipe"]).ok();
     wait_until("all keys are restored", WAIT_TIMEOUT, || {
-        // The keys are three nodes, three blocks of each family, three pods, and a network with its transport.
-        lab.etcd_keys("").len() == 14
+        // The keys are three nodes, three blocks of each family, three pods, and a network.
+        lab.etcd_keys("").len() == 13
     });
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
     let status = lab.status("n1");

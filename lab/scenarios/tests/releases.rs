@@ -1,6 +1,6 @@
-//! Tests of clusters that mix agents of older releases and of this build, during upgrades and downgrades.
+//! Tests of clusters that mix agents of the previous release and of this build, during upgrades and downgrades.
 //!
-//! `cargo xtask releases` builds the older programs into a cache. Without the cache, these tests are skipped.
+//! `cargo xtask releases` builds that release into a cache. Without the cache, these tests are skipped.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -10,14 +10,12 @@
 )]
 
 use std::path::Path;
-use std::thread;
 use std::time::Duration;
 
-use tartan_scenarios::policies::{add_pods, apply, entry, only_from};
-use tartan_scenarios::streams::{Kind, Stream};
+use serde_json::{Value, json};
 use tartan_scenarios::{
-    CROWD_POOLS, Container, EarlierBuild, Flood, Lab, Place, Probes, pod_of_peer, programs, run_command,
-    run_plugin, wait_until,
+    Container, Lab, Probes, lock, previous_release, programs, run_command, run_plugin, wait_until,
+    with_absent_keys,
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -56,18 +54,34 @@ fn exercise(lab: &Lab, folder: &Path, node: &str, round: usize) {
     container.del();
 }
 
-fn upgrade_and_downgrade(name: &str, store: &str) {
-    let Some(old) = EarlierBuild::Release0_1.programs() else { return };
+/// Changes the network through `node`, and checks that all nodes have the same settings afterwards. The previous release stores
+/// a network in several entries, and this build in one.
+#[track_caller]
+fn change_network(lab: &Lab, node: &str, network: &mut Value, round: usize) {
+    network["spec"]["lookupGraceSeconds"] = json!(100 + round);
+    let file = lab.file(node, "network.json");
+    std::fs::write(&file, network.to_string()).unwrap();
+    lab.verb(node, &["apply", "--wait", "-f", file.to_str().unwrap()]).ok();
+    for other in NODES {
+        assert_eq!(lab.ask(other, &["get", "clusternetwork"])[0]["spec"], network["spec"], "{other}");
+        lab.assert_settings(other, &network["spec"]);
+    }
+}
+
+/// Upgrades a cluster that the previous release has created node by node, and then downgrades it.
+fn upgrade_and_downgrade(name: &str, options: &str) {
+    let Some(old) = previous_release::programs() else { return };
     let new = programs();
-    let lab = Lab::up(
-        name,
-        &["--preset", "canal", "--nodes", "3", "--pods", "1", "--family", "dual", "--store", store],
-    );
+    let _lock = lock();
+    let options = format!("{options} --nodes 3 --pods 1 --family dual");
+    let lab = Lab::by(&old, name, &options.split(' ').collect::<Vec<_>>());
+    let mut network = lab.ask("n1", &["get", "clusternetwork"])[0].take();
     let probes = Probes::between_all(&lab, &["p1", "p2", "p3"], Duration::from_millis(5));
-    let steps = [&old, &new].into_iter().flat_map(|to| NODES.map(|node| (to, node)));
+    let steps = [&new, &old].into_iter().flat_map(|to| NODES.map(|node| (to, node)));
     for (round, (folder, node)) in steps.enumerate() {
         lab.restart_agent_of(folder, node);
         exercise(&lab, folder, node, round);
+        change_network(&lab, node, &mut network, round);
     }
     // Wait, because the links of deleted pods are removed in a batch shortly afterwards.
     for node in NODES {
@@ -76,70 +90,38 @@ fn upgrade_and_downgrade(name: &str, store: &str) {
             plan().contains("nothing to change")
         });
     }
-    probes.assert_none_lost(100);
+    println!("0 of {} probes were lost", probes.assert_none_lost(100));
 }
 
 #[test]
 fn releases_share_a_cluster_on_sqlite() {
-    upgrade_and_downgrade("t-mixed", "sqlite");
+    upgrade_and_downgrade("t-mixed", "--preset canal --store sqlite");
 }
 
 #[test]
 fn releases_share_a_cluster_on_etcd() {
-    upgrade_and_downgrade("t-mixed-e", "etcd");
+    upgrade_and_downgrade("t-mixed-e", "--preset calico --store etcd");
 }
 
-/// The old and the new agent each replace the other's policy table, because their table layouts differ.
+/// Encryption is off, because it would use the sleeve on kernels without ESP, and the sleeve pauses while an agent restarts.
 #[test]
-fn policies_hold_while_the_table_of_24696540_is_replaced() {
-    let Some(old) = EarlierBuild::Release0_2.programs() else { return };
-    let dual = ["--preset", "canal", "--nodes", "2", "--pods", "0", "--family", "dual", "--set", CROWD_POOLS];
-    let lab = Lab::up("t-layout", &dual);
-    add_pods(&lab, &["friend@n1", "foe@n1", "near@n1", "far@n2"]);
-    apply(&lab, &["near", "far"].map(|app| only_from(app, &["friend"])).join("---\n"));
-    lab.add_crowd(0..1);
-    let identity = |number: usize| {
-        let app = format!("app=a{number}");
-        [pod_of_peer(0, number, Some(&app)), entry(&format!("a{number}"), &app, Some("app=friend"))]
-    };
-    lab.write_entries(&Vec::from_iter((0..100).flat_map(identity)));
-    let servers = ["near", "far"].map(|pod| Place::pod(&lab, pod));
-    let friend = lab.netns("default_friend");
-    let streams = servers.each_ref().map(|to| Stream::start(Kind::Ask, &friend, &to.netns, to.address, 7000));
-    let switch_to = |folder: &Path, is_new: bool| {
-        for node in ["n1", "n2"] {
-            lab.restart_agent_of(folder, node);
-            wait_until("the table is replaced", WAIT_TIMEOUT, || {
-                let table = lab.lab(&["node", "exec", node, "--", "nft", "list", "ruleset"]).stdout;
-                table.contains("default/a99")
-                    && table.contains("remote_ports") == is_new
-                    && !table.contains("temporary")
-            });
-        }
-        assert!(streams.iter().all(Stream::lives));
-    };
-    let count = |during: &dyn Fn()| Flood::count(&lab, ["friend", "foe"], &["near", "far"], during);
-    switch_to(&old, false);
-    count(&|| thread::sleep(Duration::from_millis(300))).assert_exact();
-    count(&|| switch_to(&programs(), true)).assert_exact();
+fn releases_share_a_mesh() {
+    upgrade_and_downgrade("t-mixed-m", "--preset weave --store gossip --set encryption=off");
 }
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn older_agents_run_in_new_networks_of_each_preset_and_store() {
-    let Some((first, second)) = EarlierBuild::FourPresets.programs().zip(EarlierBuild::Release0_2.programs())
-    else {
-        return;
-    };
+    let Some(old) = previous_release::programs() else { return };
     for preset in ["flannel", "canal", "calico", "weave"] {
         for store in ["sqlite", "etcd", "gossip"] {
             println!("{preset} on {store}");
             let lab =
                 Lab::up("t-older", &["--preset", preset, "--nodes", "3", "--pods", "1", "--store", store]);
-            for (node, folder) in [("n1", first.as_path()), ("n2", &second)] {
-                lab.restart_agent_of(folder, node);
-                lab.lab(&["pod", "add", &format!("on-{node}"), "--node", node]).ok();
-            }
+            let spec = lab.ask("n2", &["get", "clusternetwork"])[0]["spec"].take();
+            lab.restart_agent_of(&old, "n1");
+            lab.lab(&["pod", "add", "on-n1", "--node", "n1"]).ok();
+            lab.assert_settings("n1", &with_absent_keys(&spec, false));
             lab.wait_until_healthy(&NODES);
             wait_until("all pods reach each other", WAIT_TIMEOUT, || lab.lab(&["matrix"]).code == 0);
         }

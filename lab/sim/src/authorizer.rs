@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::mem;
 use std::os::unix::net::UnixListener;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use tartan_decide::{CacheInvalidation, RefusedRequest};
 use tartan_model::AttachmentKey;
 use tartand::authorizer::Authorizer;
@@ -33,7 +33,7 @@ impl FakeAuthorizer {
     }
 
     fn answered(&self) -> MutexGuard<'_, AuthorizerState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,8 +1,8 @@
 //! A fake backend for the sleeve (the userspace tunnel). It records the agent's requests and forwards no packets.
 
 use std::mem;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tartan_decide::SleeveSetup;
 use tartan_model::NodeId;
 use tartand::reply::Reply;
@@ -36,7 +36,7 @@ impl FakeTunnel {
     }
 
     fn orders(&self) -> MutexGuard<'_, RecordedRequests> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -173,7 +173,7 @@ const ROWS: &[Row] = &[
     row("writes", "other nodes know a new pod within a second, and many pods take few writes to the API")
         .of("api", "new_pod_is_published")
         .needs(image),
-    row("change-feed", "agents follow the change feed beside one of release 0.3.0, and recover from frozen, cut off and killed writers")
+    row("change-feed", "agents follow the change feed beside one of the previous release, and recover from frozen, cut off and killed writers")
         .of("api", "change_feed::agents_recover_")
         .needs(|root| image(root).and_then(|()| releases::run(root))),
     row("containerd", "containerd 2 adds and removes pods without a kubelet")
@@ -228,7 +228,7 @@ const ROWS: &[Row] = &[
     row("election", "10,000 seeded sequences of faults on a simulated link: clients reach a working node again")
         .of("election", "")
         .with("TARTAN_ELECTION_SEEDS", "10000"),
-    row("holders", "addresses leave a stale, cut-off or removed holder in 20 s; agents of 0.3.0 share the link")
+    row("holders", "addresses leave a stale, cut-off or removed holder in 20 s; agents of two releases share the link")
         .of("services", "holders::")
         .needs(releases::run)
         .timed(),
@@ -238,25 +238,21 @@ const ROWS: &[Row] = &[
     row("load-balancers", "a client behind a router reaches LoadBalancer Services, also after the assigning agent dies")
         .of("installs", "load_balancers::")
         .needs(image),
-    row("borrowing", "three nodes fill a pool of one block while agents are killed, also beside an older agent")
-        .of("calico", "borrowing::three_nodes_fill_one_block_")
-.needs(releases::run),
-    row("borrowing-kubernetes", "three nodes fill a pool of one block on Kubernetes, beside an older agent")
-        .of("api", "three_nodes_fill_one_block_")
-.needs(|root| image(root).and_then(|()| releases::run(root))),
+    row("borrowing", "three nodes fill a pool of one block while agents are killed")
+        .of("calico", "borrowing::three_nodes_fill_one_block_"),
     row("migration", "three nodes move from stand-ins for flannel, Canal and Calico, and one moves back, under probes and a webhook")
         .of("installs", "migration::nodes_move_")
         .needs(image),
     row("migration-interrupted", "a move and an undo are interrupted after each step, and continue in either direction")
         .of("installs", "migration::interrupted_")
         .needs(image),
-    row("older-agents", "agents of commits 54023dff and 24696540 run in a new network of each preset, with SQLite, etcd and gossip")
+    row("older-agents", "agents of the previous release run in a new network of each preset, with SQLite, etcd and gossip")
         .of("releases", "older_agents_")
         .needs(releases::run),
     row("older-agents-kubernetes", "the same with the Kubernetes API")
         .of("api", "older_agents_")
         .needs(|root| image(root).and_then(|()| releases::run(root))),
-    row("upgrade-kubernetes", "a cluster of commit 24696540 is upgraded, rolled back and uninstalled, with and without a password")
+    row("upgrade-kubernetes", "a cluster of the previous release is upgraded, rolled back and uninstalled, with and without a password")
         .of("installs", "releases::")
         .needs(|root| image(root).and_then(|()| releases::run(root))),
     row("helm", "Helm installs, upgrades only named keys, fails on a held change, and rolls settings back")
@@ -305,7 +301,7 @@ const ROWS: &[Row] = &[
     ),
     row("runtimes::reboot", "a machine with Docker is rebooted").needs(kernels::run),
     row("runtimes::debian_13_reboot", "the same with Docker and podman on Debian 13").needs(kernels::run),
-    row("upgrade::package", "the Debian package upgrades three earlier ones, and returns to 0.3.0: no packet is lost")
+    row("upgrade::package", "the Debian package upgrades the previous one, and returns to it: no packet is lost")
         .needs(|root| kernels::run(root).and_then(|()| releases::run(root))),
     row("archive", "the static archive runs a lab without the checkout; builds for about 12 minutes")
         .of(SOAK, "installed::archive"),

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Mutex;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::process::{Cause, Ended};
 use super::suite::Test;
@@ -158,14 +159,14 @@ impl Report {
 
     /// Prints a summary, and returns the totals.
     pub(crate) fn finish(self) -> Tally {
-        let tally = self.tally.into_inner().unwrap_or_else(|poison| poison.into_inner());
+        let tally = self.tally.into_inner();
         let run = tally.passed + tally.failed + tally.skipped();
         println!("{run} of {} tests have a result: {tally}", self.expected);
         tally
     }
 
     fn change(&self, change: impl FnOnce(&mut Tally)) {
-        change(&mut self.tally.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+        change(&mut self.tally.lock());
     }
 }
 

@@ -125,8 +125,6 @@ fn refusals_name_the_reason() {
     };
     let setup = |agent: &Agent| error(&call(&["setup", netns.text()], &container(&agent.socket())));
     assert_eq!(setup(&failing("no block is free")), "pod default/web: no block is free");
-    let old = setup(&failing("the request cannot be read: unknown field `container`, expected one of `key`"));
-    assert!(old.ends_with("upgrade the agent"), "{old}");
     let agent = failing("");
     let elsewhere = error(&call(&["setup", "/proc/self/ns/net"], &container(&agent.socket())));
     assert!(elsewhere.contains("is the host's own network namespace"), "{elsewhere}");

@@ -148,37 +148,6 @@ fn gc_with_missing_or_invalid_list_removes_nothing() {
     assert!(agent.asked().is_empty());
 }
 
-/// An upgrade replaces the plugin first, so a new plugin must work with an older agent.
-#[test]
-fn add_is_retried_without_uid_for_an_older_agent() {
-    if lacks_namespaces() {
-        return;
-    }
-    let unknown = |field: &str| {
-        let message = format!(
-            "the request cannot be read: unknown field `{field}`, expected one of `key`, `pod`; are both programs of the same release?"
-        );
-        Answer::Error(Failure { code: FailureCode::Invalid, message })
-    };
-    let agent = Agent::choosing(move |request| match request {
-        Request::Add(add) if add.uid.is_some() => unknown("uid"),
-        Request::Add(add) if !add.host_ports.is_empty() => unknown("host_ports"),
-        _ => added(),
-    });
-    let netns = Netns::new();
-    let mut conf = agent.conf("1.0.0");
-    let add = |conf: &Value| Call::new("ADD", conf).with("CNI_NETNS", netns.text()).run();
-    assert_eq!(add(&conf).code, 0);
-    let asked = agent.asked();
-    assert_eq!(asked.len(), 2);
-    assert!(asked.iter().all(|(_, inode)| *inode == Some(netns.inode)));
-    // The ADD must fail if the pod requests a host port and the agent does not support host ports.
-    conf["runtimeConfig"] =
-        json!({"portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]});
-    let (code, msg) = add(&conf).error();
-    assert!(msg.contains("unknown field `host_ports`"), "{code} {msg}");
-}
-
 #[test]
 fn requested_addresses_reach_the_agent() {
     if lacks_namespaces() {

@@ -10,19 +10,14 @@ use tartan_api::explain::{Explain, Explanation};
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tartan_api::verb::{BgpRouteRow, ClusterEndpointRow};
 use tartan_model::Cidr;
-use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
+use tartan_objects::object::ObjectKind;
 
 use crate::client::kubectl::AgentPod;
-use crate::client::older_agent;
 use crate::client::ssh::SshHost;
 use crate::output::waiting::waiting_for;
 
 /// Maximum time to wait for the agent's answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The object kind Service, which needs special handling. Application manifests contain Services, but only policies that refer
-/// to a Service need them. Older agents support neither Services nor such policies.
-pub(crate) const SERVICE: ObjectKind = ObjectKind::Policy(PolicyObjectKind::Service);
 
 /// An agent, and the transport that reaches it.
 #[derive(Debug, Clone)]
@@ -43,7 +38,16 @@ impl Agent {
     /// request.
     pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         match self.answer(request)? {
-            Answer::Ok(value) => self.read(older_agent::completed(request, value)),
+            Answer::Ok(value) => self.read(value),
+            // An agent has no error code for a request that its release does not know, only serde's message.
+            Answer::Error(failure) if failure.message.contains("unknown variant") => {
+                let message = format!(
+                    "the agent {} does not support this request; upgrade it ({})",
+                    self.place(),
+                    failure.message
+                );
+                Err(Failure { message, ..failure }.into())
+            }
             Answer::Error(failure) => Err(failure.into()),
         }
     }
@@ -70,13 +74,7 @@ impl Agent {
     /// Fails like [`Agent::ask`], and also if a reachable node does not confirm.
     pub(crate) fn wait_for_all(&self) -> Result<()> {
         let down: Vec<String> =
-            waiting_for("all live nodes to apply the change", || match self.ask(&Request::Confirm) {
-                // Older agents do not list unconfirmed nodes.
-                Err(error) if older_agent::is_unknown_request(&error) => {
-                    self.ask(&Request::Wait).map(|()| Vec::new())
-                }
-                answer => answer,
-            })?;
+            waiting_for("all live nodes to apply the change", || self.ask(&Request::Confirm))?;
         for node in down {
             crate::output::say(format_args!(
                 "warning: node {node} did not confirm: neither its agent nor its kernel answers this node; if that machine is running, it uses the previous rules until its agent reaches the cluster"
@@ -88,20 +86,9 @@ impl Agent {
     /// Asks the agent for the verdict on a connection, with the reasons.
     ///
     /// # Errors
-    /// Fails like [`Agent::ask`], and also if the agent is too old for a source port, ICMP type or HTTP request in the query.
+    /// Fails like [`Agent::ask`].
     pub(crate) fn explain(&self, asked: &Explain) -> Result<Explanation> {
-        let answer: Value = self.ask(&Request::Explain(asked.clone()))?;
-        // Agents of release 0.1.0 silently ignore these fields. Their answers can be recognized by the missing key `calls`.
-        let has_new_parts = asked.source_port.is_some() || asked.icmp.is_some() || asked.http.is_some();
-        if has_new_parts && answer.get("calls").is_none() {
-            let message = format!(
-                "the agent {} runs an older release that ignores source ports, ICMP types and HTTP requests in \
-                 this command: upgrade it, or omit them",
-                self.place()
-            );
-            return Err(Failure { code: FailureCode::Invalid, message }.into());
-        }
-        self.read(answer)
+        self.ask(&Request::Explain(asked.clone()))
     }
 
     /// Returns the BGP routes to a prefix and its subnets. For a single address, returns the routes to all prefixes that
@@ -120,43 +107,7 @@ impl Agent {
     /// # Errors
     /// Fails like [`Agent::ask`].
     pub(crate) fn all_endpoints(&self) -> Result<Vec<ClusterEndpointRow>> {
-        self.ask_if_known(&Request::AllEndpoints, "cannot list the pods of other nodes")
-    }
-
-    /// Sends a request that older agents do not support. For such an agent, `lack` completes the error message "… runs an older
-    /// release, which …".
-    ///
-    /// # Errors
-    /// Fails like [`Agent::ask`].
-    pub(crate) fn ask_if_known<T: DeserializeOwned>(&self, request: &Request, lack: &str) -> Result<T> {
-        self.ask(request).map_err(|error| match older_agent::is_unknown_request(&error) {
-            true => {
-                let message =
-                    format!("the agent {} runs an older release, which {lack}; upgrade it", self.place());
-                Failure { code: FailureCode::Invalid, message }.into()
-            }
-            false => error,
-        })
-    }
-
-    /// Sends a request that contains objects. If an older agent cannot parse it because of a Service, sends it again without
-    /// the Services.
-    ///
-    /// # Errors
-    /// Fails like [`Agent::ask`].
-    pub(crate) fn ask_about<T: DeserializeOwned>(
-        &self,
-        objects: Vec<Object>,
-        request: impl Fn(Vec<Object>) -> Request,
-    ) -> Result<T> {
-        if objects.iter().all(|object| object.kind() != SERVICE) {
-            return self.ask(&request(objects));
-        }
-        let others = objects.iter().filter(|object| object.kind() != SERVICE).cloned().collect();
-        match self.ask(&request(objects)) {
-            Err(error) if older_agent::has_unknown_object(&error) => self.ask(&request(others)),
-            answer => answer,
-        }
+        self.ask(&Request::AllEndpoints)
     }
 
     /// Sends a request and returns the raw answer, which may be an error answer.
@@ -177,4 +128,10 @@ pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         cause.downcast_ref::<Failure>().is_some_and(|failure| failure.code == FailureCode::NotFound)
     })
+}
+
+/// Returns true if an agent has refused to list a kind that was added after its release.
+pub(crate) fn is_unknown_kind(error: &anyhow::Error, kind: ObjectKind) -> bool {
+    let Some(Failure { message, .. }) = error.downcast_ref() else { return false };
+    message.contains("is not an object kind") && message.contains(kind.name())
 }

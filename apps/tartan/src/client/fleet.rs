@@ -1,11 +1,12 @@
 //! Queries all agents of a cluster: those of a lab, of Kubernetes, or of hosts reached through `ssh`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use parking_lot::Mutex;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::Status;
 use tartan_model::NodeName;
@@ -180,7 +181,7 @@ impl Fleet {
             let deadline = Instant::now() + self.timeout;
             let start = |(name, agent): &(String, Result<Arc<Agent>, String>)| {
                 let agent = agent.clone().map_err(|reason| unavailable(format!("{NO_AGENT}: {reason}")))?;
-                if self.overdue().get(name).is_some_and(|request| request.strong_count() > 0) {
+                if self.overdue.lock().get(name).is_some_and(|request| request.strong_count() > 0) {
                     return Err(self.timed_out());
                 }
                 let ((sender, receiver), running, ask) = (mpsc::channel(), Arc::new(()), ask.clone());
@@ -196,7 +197,7 @@ impl Fleet {
                 let answer = started.and_then(|(receiver, request)| {
                     receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).unwrap_or_else(
                         |_| {
-                            self.overdue().insert(name.clone(), request);
+                            self.overdue.lock().insert(name.clone(), request);
                             Err(self.timed_out())
                         },
                     )
@@ -211,10 +212,6 @@ impl Fleet {
             }
         }
         Ok(replies)
-    }
-
-    fn overdue(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Weak<()>>> {
-        self.overdue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn timed_out(&self) -> anyhow::Error {
@@ -237,7 +234,7 @@ impl Fleet {
                 nodes.into_iter().map(agent).collect()
             }
             Members::Kubernetes(kubectl) => {
-                let mut list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut list = self.list.lock();
                 if let Some((_, agents)) = list.as_ref().filter(|(made, _)| made.elapsed() < LIST_LIFETIME) {
                     return Ok(agents.clone());
                 }

@@ -1,7 +1,5 @@
 //! `tartan apply`: writes objects to the store, and shows the warnings that the change causes on this node.
 
-mod older_nodes;
-
 use std::collections::BTreeSet;
 
 use anyhow::Result;
@@ -10,7 +8,7 @@ use tartan_api::verb::{Applied, ConditionRow, NodeRow, Status};
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
-use crate::client::agent::{Agent, SERVICE};
+use crate::client::agent::Agent;
 use crate::input::prompt::Prompt;
 use crate::output::say;
 
@@ -59,7 +57,6 @@ pub(crate) fn apply(
     prompt: Prompt,
     show: impl FnOnce(&[Applied]) -> Result<()>,
 ) -> Result<()> {
-    older_nodes::check(agent, &objects)?;
     let kinds: Vec<ObjectKind> = objects.iter().map(Object::kind).collect();
     let has_policy = kinds.iter().any(|kind| POD_POLICY_KINDS.contains(kind));
     let before = if objects.iter().any(may_cause_conditions) { conditions(agent) } else { None };
@@ -70,7 +67,7 @@ pub(crate) fn apply(
     let mut warnings: Vec<String> =
         outages.iter().map(|outage| format!("warning: this {}", outage.message)).collect();
     prompt.confirm(|| (!warnings.is_empty()).then(|| std::mem::take(&mut warnings).join("\n")))?;
-    let applied: Vec<Applied> = agent.ask_about(objects, |objects| Request::Apply { objects })?;
+    let applied: Vec<Applied> = agent.ask(&Request::Apply { objects })?;
     // Show the result now: the objects are stored, even if a later step fails.
     show(&applied)?;
     warnings.iter().for_each(|warning| say(format_args!("{warning}")));
@@ -106,7 +103,7 @@ fn outages(agent: &Agent, objects: &[Object]) -> Vec<ConditionRow> {
     if objects.is_empty() {
         return Vec::new();
     }
-    // Ignore errors. Older agents do not support this request, and the `Apply` request that follows reports any other failure.
+    // Ignore errors, because the `Apply` request that follows reports them.
     agent.ask(&Request::Outages { objects }).unwrap_or_default()
 }
 
@@ -118,9 +115,8 @@ fn may_cause_conditions(object: &Object) -> bool {
 }
 
 /// Fails if a live node runs a release that does not support one of these kinds. Older agents ignore objects of unknown kinds
-/// and still confirm the change. Services are exempt, because those agents support no policy that refers to a Service.
+/// and still confirm the change.
 fn check_kinds_are_supported(agent: &Agent, kinds: &[ObjectKind]) -> Result<()> {
-    let kinds: Vec<ObjectKind> = kinds.iter().copied().filter(|kind| *kind != SERVICE).collect();
     if kinds.iter().all(|kind| kind.generation() == 0) {
         return Ok(());
     }

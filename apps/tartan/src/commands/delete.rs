@@ -10,9 +10,8 @@ use tartan_api::verb::{Applied, ClusterEndpointRow, LeaveResult, NodeRow};
 use tartan_model::Name;
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
-use crate::client::agent::{Agent, is_not_found};
+use crate::client::agent::Agent;
 use crate::client::fleet::agent;
-use crate::client::older_agent::{is_unknown_request, lacks_service_support};
 use crate::client::target::Shared;
 use crate::commands::get::{checked_name, suggesting};
 use crate::input::files;
@@ -90,10 +89,7 @@ fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> R
         objects.iter().map(|object| (object.kind(), object.name())).collect();
     prompt.confirm(|| consequences(agent, &names))?;
     let deleted: Vec<Applied> =
-        match agent.ask(&Request::Change { objects: Vec::new(), deleted: names.clone() }) {
-            Err(error) if is_unknown_request(&error) => return one_by_one(shared, agent, &names),
-            answer => answer?,
-        };
+        agent.ask(&Request::Change { objects: Vec::new(), deleted: names.clone() })?;
     // The answer has the order of the request.
     let mut rows = deleted.iter().peekable();
     for (kind, name) in &names {
@@ -102,28 +98,6 @@ fn each(shared: &Shared, agent: &Agent, objects: &[Object], prompt: Prompt) -> R
         }
     }
     shared.show(&deleted, || deleted.iter().map(table::applied).collect())
-}
-
-/// Deletes objects through an older agent, which cannot make them one change.
-fn one_by_one(shared: &Shared, agent: &Agent, names: &[(ObjectKind, String)]) -> Result<()> {
-    let mut deleted = Vec::new();
-    let mut failed = None;
-    for (kind, name) in names {
-        match agent.ask::<Applied>(&Request::Delete { kind: *kind, name: name.clone() }) {
-            Ok(applied) => deleted.push(applied),
-            Err(error) if is_not_found(&error) || lacks_service_support(&error) => {
-                say(format_args!("{kind} {name} does not exist"));
-            }
-            Err(error) => {
-                failed = Some(error);
-                break;
-            }
-        }
-    }
-    if failed.is_none() || !deleted.is_empty() {
-        shared.show(&deleted, || deleted.iter().map(table::applied).collect())?;
-    }
-    failed.map_or(Ok(()), Err)
 }
 
 /// Warns if a selected namespace has no Kubernetes NetworkPolicy left but has Calico policies, because users then expect its pods
@@ -135,8 +109,6 @@ fn warn_of_calico_policies(agent: &Agent, is_selected: impl Fn(&str) -> bool) {
             "warning: Calico NetworkPolicies ({count}) still restrict the pods that they select; list them with: tartan get \
              networkpolicy.projectcalico.org -A"
         )),
-        // An agent that does not know the kind has no such policies.
-        Err(error) if is_unknown_request(&error) => {}
         Err(error) => say(format_args!("note: cannot check for remaining Calico NetworkPolicies: {error:#}")),
     }
 }

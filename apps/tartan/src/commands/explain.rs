@@ -61,14 +61,14 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
     if let Some(name) = dns_name.filter(|_| explained.is_err() && is_unknown_pod(&agent, &asked.destination))
     {
         asked.destination = Party::Name(name);
-        explained = agent.ask_if_known(&Request::Explain(asked.clone()), "has no rules by DNS name");
+        explained = agent.explain(&asked);
     }
     let mut explanation = explained.map_err(|error| with_suggestion(error, &suggestion(&agent, &asked)))?;
     let client_node = explanation.client_node.clone();
     let of_client = || client_node.as_ref().map_or(Ok(None), |node| agent_of_node(shared, node));
     if probe {
         let request = Request::ExplainWithProbe(asked.clone());
-        explanation = of_client()?.as_ref().unwrap_or(&agent).ask_if_known(&request, "cannot send probes")?;
+        explanation = of_client()?.as_ref().unwrap_or(&agent).ask(&request)?;
     } else if shared.selects_many() && shared.cluster.is_none() {
         // Repeat the query on the client's node, because only that node knows the path.
         match (of_client()?, &client_node) {

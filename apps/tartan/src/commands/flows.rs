@@ -112,8 +112,8 @@ fn query(args: &FlowsArgs, last: Option<usize>) -> Result<FlowQuery, Usage> {
         args.protocol.map(|protocol| Condition::Protocol(protocol.0)),
     ];
     let required: Vec<Condition> = required.into_iter().flatten().collect();
-    // Do not send the user's limit together with newer filters. Older agents ignore those filters, and would use up the limit
-    // on records that do not match.
+    // Do not send the user's limit together with filters that need the records of both nodes. An agent would use up the
+    // limit on records that do not match.
     let has_own_filters = !required.is_empty() || !args.exclude.is_empty() || args.failed || args.staged;
     let limit = last.filter(|_| !has_own_filters).map_or(MAX_RECORDS, |last| last.min(MAX_RECORDS));
     Ok(FlowQuery {

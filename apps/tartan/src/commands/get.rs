@@ -7,9 +7,9 @@ use tartan_api::verb::{NodeRow, Status};
 use tartan_model::{Code, Name, NameError, NetworkName};
 use tartan_objects::object::{Object, ObjectKind};
 
+use crate::client::agent::is_unknown_kind;
 use crate::client::agent::{Agent, is_not_found};
 use crate::client::fleet::agent;
-use crate::client::older_agent::is_unknown_kind;
 use crate::client::target::Shared;
 use crate::input::suggest::{did_you_mean, with_suggestion};
 use crate::input::usage::Usage;

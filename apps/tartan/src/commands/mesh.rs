@@ -57,10 +57,6 @@ Examples:
         #[arg(short, long)]
         yes: bool,
     },
-    /// The same as `tartan encryption password`
-    Password(PasswordArgs),
-    /// The same as `tartan encryption rotate`
-    Rotate,
 }
 
 /// Subcommands of `tartan encryption`, which manage the password that encrypts traffic between nodes.

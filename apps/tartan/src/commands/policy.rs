@@ -63,7 +63,7 @@ pub(crate) fn compare(from: &Path, to: &Path) -> Result<Plan> {
 /// Fails if the agent rejects an object or does not answer.
 pub(crate) fn plan_of(agent: &Agent, objects: Vec<Object>) -> Result<Plan> {
     warn_of_unmatched(agent, &objects);
-    agent.ask_about(objects, |objects| Request::Plan { objects })
+    agent.ask(&Request::Plan { objects })
 }
 
 /// Warns about selectors in these objects that match nothing in the cluster. A typo in a selector can leave a pod unprotected.
@@ -71,7 +71,7 @@ pub(crate) fn warn_of_unmatched(agent: &Agent, objects: &[Object]) {
     if !objects.iter().any(|object| matches!(object, Object::NetworkPolicy(_) | Object::Policy(_))) {
         return;
     }
-    // Ignore errors. Older agents do not support this request, and any other failure is reported by the caller's next request.
+    // Ignore errors, because the caller's next request reports them.
     let rows: Result<Vec<LintRow>> = agent.ask(&Request::Unmatched { objects: objects.to_vec() });
     rows.iter().flatten().for_each(warn);
 }
@@ -104,7 +104,7 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
     let Manifest { objects, documents, .. } = files::read_with_documents(&objects.files)?;
     let site = OfflineCluster::new(&objects);
     empty_lists::warn(&documents);
-    felix::warn_of_files(&site, &documents);
+    felix::warn(&site);
     let called = |policy: &PolicyId, rule| site.rule_name(policy, rule);
     let has_pods = objects.iter().any(|object| matches!(object, Object::Pod(_)));
     let is_judged = |finding: &Finding| {
@@ -144,10 +144,9 @@ pub(crate) fn edges(
 ) -> Result<Vec<GraphEdge>> {
     let edges = if objects.files.is_empty() {
         let agent = agent()?;
-        // Ignore errors, because older agents do not support this request.
-        warn_if_incomplete(agent.ask(&Request::GroupsLeftOut).unwrap_or(0));
+        warn_if_incomplete(agent.ask(&Request::GroupsLeftOut)?);
         match focus {
-            Some(focus) => agent.ask_if_known(&Request::GraphOf(focus.clone()), "cannot filter the graph")?,
+            Some(focus) => agent.ask(&Request::GraphOf(focus.clone()))?,
             None => agent.ask(&Request::Graph)?,
         }
     } else {

@@ -365,7 +365,7 @@ fn existing_networks(agent: &Agent, args: &Init, store: Option<&str>, is_here: b
 fn matches_flags(network: &ClusterNetwork, args: &Init) -> bool {
     let has_pools = || network.resolve().is_ok_and(|network| network.ranges().eq(args.pools.iter().copied()));
     args.preset.is_none_or(|preset| network.spec.preset == Some(preset))
-        && args.fast_path.is_none_or(|mode| network.spec.fast_path.unwrap_or_default() == mode)
+        && args.fast_path.is_none_or(|mode| network.resolve().is_ok_and(|network| network.fast_path == mode))
         && (args.pools.is_empty() || has_pools())
 }
 
@@ -417,7 +417,9 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: SetupRe
     }
     let status: Status = agent.ask(&Request::Status)?;
     done.warnings.extend(status.reasons.into_iter().chain(status.warnings));
-    if cluster_networks(agent)?.iter().any(|network| network.spec.fast_path == Some(FastPath::Auto)) {
+    let has_fast_path =
+        |network: &ClusterNetwork| network.resolve().is_ok_and(|it| it.fast_path == FastPath::Auto);
+    if cluster_networks(agent)?.iter().any(has_fast_path) {
         done.notes.push(FAST_PATH.into());
     }
     if shared.lab.is_none() {

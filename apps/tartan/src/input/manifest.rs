@@ -9,9 +9,10 @@ use serde_json::Value;
 use tartan_model::Name;
 use tartan_objects::calico::{self, Diagnostic};
 use tartan_objects::meta::Source;
-use tartan_objects::object::{self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind};
+use tartan_objects::object::{
+    self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind, PolicyObjectKind,
+};
 
-use crate::client::agent::SERVICE;
 use crate::input::items::{self, Part};
 use crate::input::kinds;
 use crate::input::listed_node;
@@ -306,7 +307,8 @@ impl Head {
 
     fn is_service(&self) -> bool {
         let kind = self.kind.as_deref().unwrap_or_default();
-        ObjectKind::of(self.api_version.as_deref(), kind) == Some(SERVICE)
+        ObjectKind::of(self.api_version.as_deref(), kind)
+            == Some(ObjectKind::Policy(PolicyObjectKind::Service))
     }
 
     /// Returns the kind for messages, followed by its `apiVersion` if Tartan has a kind with the same name.

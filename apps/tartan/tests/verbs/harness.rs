@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tartan_api::explain::Party;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tartan_model::Cidr;
-use tartan_objects::object::{ObjectKind, PolicyObjectKind};
+use tartan_objects::object::ObjectKind;
 use tartan_rpc::{Client, Handler, Server, Serving};
 use tempfile::TempDir;
 
@@ -65,15 +65,12 @@ struct MockHandler {
     is_old: bool,
     /// Whether the count of denied packets grows with each request.
     is_refusing: bool,
-    /// Whether to respond like release 0.1.0, which rejects requests that contain a Service, and omits `calls` from `explain`.
-    is_release_0_1_0: bool,
     asked: Mutex<Vec<Request>>,
 }
 
 impl Handler for MockHandler {
     fn handle(&self, request: Request, _: Option<OwnedFd>, _: Client) -> Answer {
-        let unread = rejection_by_release_0_1_0(&request).filter(|_| self.is_release_0_1_0);
-        let answer = match self.failure.as_ref().or(unread.as_ref()) {
+        let answer = match self.failure.as_ref() {
             Some(failure) => Answer::Error(failure.clone()),
             None if self.empty => Answer::Ok(json!([])),
             None => {
@@ -101,9 +98,6 @@ impl Handler for MockHandler {
                 }
                 if let (Request::Denied, true) = (&request, self.is_refusing) {
                     value[0]["packets"] = (3 + self.asked.lock().unwrap().len()).into();
-                }
-                if let (Request::Explain(_), true) = (&request, self.is_release_0_1_0) {
-                    value.as_object_mut().unwrap().remove("calls");
                 }
                 Answer::Ok(value)
             }
@@ -157,11 +151,6 @@ impl Agent {
         Agent::serving(MockHandler { is_refusing: true, ..MockHandler::default() })
     }
 
-    /// Returns a mock agent that handles Services and `explain` as release 0.1.0 does.
-    pub(crate) fn of_release_0_1_0() -> Agent {
-        Agent::serving(MockHandler { is_release_0_1_0: true, ..MockHandler::default() })
-    }
-
     pub(crate) fn failing(code: FailureCode, message: &str) -> Agent {
         let failure = Some(Failure { code, message: message.into() });
         Agent::serving(MockHandler { failure, ..MockHandler::default() })
@@ -204,26 +193,6 @@ impl Agent {
     }
 }
 
-/// Returns the error with which release 0.1.0 rejects a request that contains a Service, or `None` for other requests.
-fn rejection_by_release_0_1_0(request: &Request) -> Option<Failure> {
-    let service = ObjectKind::Policy(PolicyObjectKind::Service);
-    let reason = match request {
-        Request::Apply { objects } | Request::Plan { objects }
-            if objects.iter().any(|object| object.kind() == service) =>
-        {
-            "data did not match any variant of untagged enum Object at line 1 column 300"
-        }
-        Request::Change { .. } => "unknown variant `change`, expected one of `add`, `del`",
-        Request::Delete { kind, .. } if *kind == service => {
-            "unknown variant `Service`, expected one of `ClusterNetwork`, `NetworkPolicy`, `Namespace`, `Pod`, \
-             `ServiceAccount` at line 1 column 27"
-        }
-        _ => return None,
-    };
-    let message = format!("the request cannot be read: {reason}; are both programs of the same release?");
-    Some(Failure { code: FailureCode::Invalid, message })
-}
-
 /// Returns the YAML of a ClusterNetwork with this name.
 pub(crate) fn network(name: &str) -> String {
     format!(
@@ -253,7 +222,7 @@ fn ending() -> Value {
 fn answer(request: &Request, healthy: bool) -> Value {
     match request {
         Request::Status => json!({
-            "node": "n1", "id": "0123456789abcdef0123456789abcdef", "version": "0.1.0", "healthy": healthy,
+            "node": "n1", "id": "0123456789abcdef0123456789abcdef", "version": "0.1.0", "state": "healthy", "healthy": healthy,
             "reasons": if healthy { vec![] } else { vec!["2 rows are not in the kernel", "the store is away"] },
             "warnings": ["peer n3: no answer through vxlan"], "store": {"kind": "sqlite", "connected": true}, "fabric": "overlay",
             "uplink": {"interface": "eth0", "mtu": 1500, "addresses": ["192.0.2.1/24"]},
@@ -453,7 +422,7 @@ fn answer(request: &Request, healthy: bool) -> Value {
             .iter()
             .map(|(kind, name)| json!({"kind": kind, "name": name, "action": "deleted"}))
             .collect(),
-        Request::Wait | Request::Restart | Request::MeshConnect { .. } => Value::Null,
+        Request::Restart | Request::MeshConnect { .. } => Value::Null,
         Request::MeshStatus => json!({
             "mesh": "0123456789abcdef0123456789abcdef", "founder": "n1", "founded": "2026-11-23T22:59:32Z",
             "members": [

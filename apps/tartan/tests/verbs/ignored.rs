@@ -146,7 +146,7 @@ fn common_mistakes_get_advice() {
 }
 
 #[test]
-fn lint_warns_of_corrected_meanings_and_of_rules_that_allow_more_than_felix() {
+fn lint_warns_of_missing_types_and_of_rules_that_allow_more_than_felix() {
     let object = |kind: &str, name: &str, spec: &str| {
         format!(
             "---\n{{apiVersion: crd.projectcalico.org/v1, kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec}}}}}\n"
@@ -165,7 +165,6 @@ fn lint_warns_of_corrected_meanings_and_of_rules_that_allow_more_than_felix() {
             "",
         ),
         object("GlobalNetworkSet", "plain, labels: {a: b}", ""),
-        object("Tier", "late", ""),
         object("NetworkPolicy", "typeless", ""),
         object(
             "HostEndpoint",
@@ -183,9 +182,6 @@ fn lint_warns_of_corrected_meanings_and_of_rules_that_allow_more_than_felix() {
             "pods",
             "selector: all(), namespaceSelector: '!has(a)', order: 9, types: [Ingress]",
         ),
-        policy("web", 1, "action: Allow"),
-        policy("web-deny", 1, "action: Deny"),
-        policy("except", 2, "action: Allow, source: {selector: has(a), notSelector: has(b)}"),
         policy("service", 3, "action: Allow, source: {services: {name: db}}"),
         policy("accounts", 4, "action: Deny, source: {serviceAccounts: {selector: all()}}"),
     ];
@@ -197,7 +193,7 @@ fn lint_warns_of_corrected_meanings_and_of_rules_that_allow_more_than_felix() {
         names.sort_unstable();
         names.join(" ")
     };
-    assert_eq!(named("to match Felix"), "default/typeless except hidden late ping pods web-deny", "{said}");
+    assert_eq!(named("without types"), "default/typeless", "{said}");
     assert_eq!(named("allows more than Felix"), "accounts forward ping service", "{said}");
 }
 
@@ -222,10 +218,12 @@ fn lint_warns_if_felix_would_stop_a_pod_from_reaching_itself() {
 
 #[test]
 fn warnings_about_felix_change_neither_the_exit_code_nor_the_output() {
-    let agent = with_folder("{apiVersion: projectcalico.org/v3, kind: Tier, metadata: {name: late}}");
+    let agent = with_folder(
+        "{apiVersion: crd.projectcalico.org/v1, kind: GlobalNetworkPolicy, metadata: {name: typeless}}",
+    );
     let ran = agent.tartan(&["policy", "lint", "-f", "in", "-o", "json"]);
     assert_eq!((ran.code, ran.stdout.trim()), (0, "[]"));
-    assert!(ran.stderr.contains("Tier late"), "{}", ran.stderr);
+    assert!(ran.stderr.contains("GlobalNetworkPolicy typeless"), "{}", ran.stderr);
 }
 
 const CALICO: &str = "projectcalico.org/v3, kind: NetworkPolicy";

@@ -77,7 +77,6 @@ fn status_as_json() {
           },
           "endpoints": 2,
           "guards": "programs",
-          "guarded_by": "bpf",
           "policies": 0,
           "remote_endpoints": 0,
           "networks": [
@@ -150,9 +149,6 @@ fn peers_as_json() {
             "reason": null,
             "since": "2026-11-23T23:00:00Z",
             "blocked": [],
-            "rejected_paths": [],
-            "encrypted": false,
-            "reachable": true,
             "loss": null,
             "path_mtu": null,
             "blocks": [
@@ -178,15 +174,6 @@ fn peers_as_json() {
                 "code": "PeerAddressInPool"
               }
             ],
-            "rejected_paths": [
-              {
-                "path": "vxlan",
-                "reason": "its address is in a pool",
-                "code": "PeerAddressInPool"
-              }
-            ],
-            "encrypted": false,
-            "reachable": false,
             "loss": null,
             "path_mtu": null,
             "blocks": []
@@ -332,7 +319,6 @@ fn plan_shows_steps_and_notes() {
     let ran = agent.tartan(&["plan", "-f", "network.yaml", "--verbose"]);
     insta::assert_snapshot!(ran.stdout, @r"
         note: peer n3: no underlay address of this family
-        note: the agent runs an older release, which cannot predict outages
         + link tartan.1
         - route 10.9.0.0/16
         ");

@@ -17,36 +17,36 @@ fn json_of(text: &str) -> Value {
 
 #[test]
 fn a_password_is_printed_once() {
-    let passwords = [(); 2].map(|()| tartan(&["mesh", "password"]).stdout);
+    let passwords = [(); 2].map(|()| tartan(&["encryption", "password"]).stdout);
     assert!(passwords.iter().all(|password| password.trim_end().len() == 31), "{passwords:?}");
     assert_ne!(passwords[0], passwords[1]);
-    let printed = json_of(&tartan(&["mesh", "password", "-o", "json"]).stdout);
+    let printed = json_of(&tartan(&["encryption", "password", "-o", "json"]).stdout);
     assert_eq!(printed["password"].as_str().unwrap().len(), 31);
 }
 
 #[test]
 fn a_password_file_is_private_and_never_replaced() {
     let agent = Agent::new();
-    let ran = agent.tartan(&["mesh", "password", "password"]);
+    let ran = agent.tartan(&["encryption", "password", "password"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "wrote password; copy it to the other nodes\n"));
     let mode = fs::metadata(agent.path("password")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let first = lines(&agent);
     assert_eq!(first.len(), 1);
-    assert_eq!(agent.tartan(&["mesh", "password", "password"]).code, 2, "the file already exists");
+    assert_eq!(agent.tartan(&["encryption", "password", "password"]).code, 2, "the file already exists");
     assert_eq!(lines(&agent), first);
 
-    assert_eq!(agent.tartan(&["mesh", "password", "--next", "password"]).code, 0);
+    assert_eq!(agent.tartan(&["encryption", "password", "--next", "password"]).code, 0);
     let both = lines(&agent);
     assert_eq!((both.len(), &both[0]), (2, &first[0]));
     assert_eq!(
-        agent.tartan(&["mesh", "password", "--next", "password"]).code,
+        agent.tartan(&["encryption", "password", "--next", "password"]).code,
         2,
         "the file already has two passwords"
     );
     assert_eq!(lines(&agent), both);
-    assert_eq!(agent.tartan(&["mesh", "password", "--next", "missing"]).code, 2);
-    assert_eq!(agent.tartan(&["mesh", "password", "--next"]).code, 2);
+    assert_eq!(agent.tartan(&["encryption", "password", "--next", "missing"]).code, 2);
+    assert_eq!(agent.tartan(&["encryption", "password", "--next"]).code, 2);
 }
 
 #[test]
@@ -54,16 +54,16 @@ fn the_password_changes_in_two_steps() {
     let peers = ["n2", "n3"].map(|node| json!({"node": node, "accepts": [1, 2]}));
     let agent = Agent::with_password_test(json!(peers));
     agent.write("password", "old\nnew\n");
-    let ran = agent.tartan(&["mesh", "rotate", "-o", "json"]);
+    let ran = agent.tartan(&["encryption", "rotate", "-o", "json"]);
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(json_of(&ran.stdout), json!({"file": "password", "action": "switched", "not_ready": []}));
     assert_eq!(lines(&agent)[..2], ["new", "old"]);
     assert_eq!(agent.asked(), ["test-passwords"; 2], "the agent reads the file before and after");
 
-    let ran = agent.tartan(&["mesh", "rotate"]);
+    let ran = agent.tartan(&["encryption", "rotate"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "the previous password is removed from password\n"));
     assert_eq!(lines(&agent), ["new"]);
-    let ran = agent.tartan(&["mesh", "rotate"]);
+    let ran = agent.tartan(&["encryption", "rotate"]);
     assert!(ran.code == 2 && ran.stderr.contains("password has no next password"), "{ran:?}");
 }
 
@@ -77,7 +77,7 @@ fn nothing_changes_until_every_peer_is_ready() {
     ]));
     agent.write("password", "old\nnew\n");
     let codes = |agent: &Agent| {
-        let ran = agent.tartan(&["mesh", "rotate", "-o", "json"]);
+        let ran = agent.tartan(&["encryption", "rotate", "-o", "json"]);
         assert_eq!(ran.code, 1, "{ran:?}");
         let peers = json_of(&ran.stdout)["not_ready"].as_array().unwrap().clone();
         peers.iter().map(|peer| json!([peer["node"], peer["code"]])).collect::<Vec<_>>()

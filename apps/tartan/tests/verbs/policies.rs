@@ -45,8 +45,6 @@ fn a_plan_reports_the_effect_on_connections() {
     agent.write("policy.yaml", POLICY);
     let ran = agent.tartan(&["plan", "-f", "policy.yaml"]);
     insta::assert_snapshot!(ran.stdout, @r"
-        note: the agent runs an older release, which cannot predict outages
-
         connections that would be denied:
         FROM        TO                  PORTS   BY
         ops/probe   shop/db, shop/web   all     NetworkPolicy shop/closed, by default
@@ -201,22 +199,6 @@ fn expectations_are_tested_up_to_the_first_file_with_a_difference() {
 }
 
 #[test]
-fn explain_fails_if_an_older_agent_would_ignore_options() {
-    let (agent, old) = (Agent::new(), Agent::of_release_0_1_0());
-    let explain =
-        |agent: &Agent, words: &[&str]| agent.tartan(&[["explain", "web"].as_slice(), words].concat());
-    assert_eq!(explain(&old, &["db:5432"]).code, 0);
-    for words in [["db:80", "--http=GET /"], ["db:80", "--source-port=53"], ["db", "--icmp=3/4"]] {
-        assert_eq!(explain(&agent, &words).code, 0, "{words:?}");
-        let ran = explain(&old, &words);
-        assert!(ran.code == 2 && ran.stderr.contains("upgrade it, or omit them"), "{words:?}: {ran:?}");
-    }
-    let http = "- {from: shop/web, to: 'shop/db-0:5432', http: GET /, verdict: allow}\n";
-    assert_eq!(agent.tartan_reading(&["policy", "test", "-"], http).code, 0);
-    assert_eq!(old.tartan_reading(&["policy", "test", "-"], http).code, 2);
-}
-
-#[test]
 fn allowed_connections_are_drawn() {
     let agent = folders();
     let dot = agent.tartan(&["policy", "graph", "-f", "branch"]).stdout;
@@ -277,23 +259,4 @@ fn apply_names_nodes_that_do_not_support_a_kind() {
     let message =
         "the change is stored, but n1 runs a release that does not support GlobalNetworkSet; upgrade it";
     assert!(ran.stderr.contains(message), "{}", ran.stderr);
-}
-
-#[test]
-fn services_in_manifests_do_not_break_older_agents() {
-    let service = "apiVersion: v1\nkind: Service\nmetadata: {name: db, namespace: shop}\nspec: {ports: [{port: 5432}]}\n";
-    let application = format!("{service}---\n{POLICY}");
-    let agent = Agent::of_release_0_1_0();
-    agent.write("app.yaml", &application);
-    let ran = agent.tartan(&["apply", "-f", "app.yaml"]);
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, "networkpolicy/shop/db created\n"), "{}", ran.stderr);
-    assert_eq!(agent.tartan(&["plan", "-f", "app.yaml"]).code, 0);
-    let ran = agent.tartan(&["delete", "-f", "app.yaml"]);
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, "networkpolicy/shop/db deleted\n"), "{}", ran.stderr);
-    // Now the agent accepts Services, but a node in its list runs an old release.
-    let agent = Agent::with_old_node();
-    agent.write("app.yaml", &application);
-    let ran = agent.tartan(&["apply", "--wait", "-f", "app.yaml"]);
-    assert_eq!(ran.code, 0, "{ran:?}");
-    assert_eq!(ran.stdout, "service/shop/db created\nnetworkpolicy/shop/db created\n");
 }

@@ -1,10 +1,10 @@
 //! Answers flow log queries. The API socket's thread reads conntrack and builds the answer, so that the event loop is
 //! not blocked.
 
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tartan_api::flows::{Coverage, FlowQuery, FlowReport, Outcome, Timeline};
 use tartan_api::rpc::Failure;
 use tartan_decide::{World, query};
@@ -45,7 +45,7 @@ impl FlowQueries {
         query: FlowQuery,
         encode: impl FnOnce(FlowReport) -> T,
     ) -> Result<T, Failure> {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.turn.lock();
         let start = Instant::now();
         // Read the counters of denied packets first, and the logged packets last. Otherwise the latest packets would be
         // counted but not yet logged, and be reported as lost.
@@ -147,7 +147,7 @@ fn context(view: &View<'_>, lost: Lost, since_ms: u64) -> FlowReport {
     for network in world.networks.iter() {
         let name = &network.name;
         if !network.flow_log {
-            gaps.push(format!("network {name} is not logged, because it does not set `flowLog: true`"));
+            gaps.push(format!("network {name} is not logged, because it has `flowLog: false`"));
         } else if network.attachment == Attachment::Bridge && !view.kernel.filters_bridged_packets() {
             gaps.push(format!(
                 "connections within the bridge of network {name} are missing; run: modprobe br_netfilter"

@@ -1,12 +1,12 @@
 //! Answers expensive queries that analyze all connections, such as `plan`, `lint` and `graph`. The event loop only
 //! copies its state, and the API socket's thread does the computation.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_api::flows::{ConnectionKey, Evaluation, EvaluationQuery};
+use parking_lot::Mutex;
+use tartan_api::flows::{Evaluation, EvaluationQuery};
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{ConditionRow, EndingConnection, GraphEdge, GraphFocus, LintRow, Plan};
 use tartan_dataplane::Connection;
@@ -78,15 +78,6 @@ impl SocketApi {
         self.ask_world_with(objects, |world| query::unmatched_selectors(world, &names))
     }
 
-    /// Evaluates the policies for connections, as if these objects were applied.
-    pub(super) fn evaluate(
-        &self,
-        objects: Vec<Object>,
-        connections: &[ConnectionKey],
-    ) -> Result<Evaluation, Failure> {
-        self.ask_world_with(objects, |world| query::evaluate_connections(world, connections))
-    }
-
     /// Returns `None` if the query asks for staged policies, and none has an effect.
     pub(super) fn evaluate_observed(
         &self,
@@ -152,7 +143,7 @@ impl StagedCount {
     /// Returns the cached count, or counts again if it is older than [`COUNT_INTERVAL`].
     pub(super) fn get(&self, inbox: &Inbox, timeout: Duration) -> i64 {
         // The lock is held while counting, so concurrent callers share one result.
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         let now = Instant::now();
         if let Some((at, count)) = *last
             && now.duration_since(at) < COUNT_INTERVAL

@@ -25,6 +25,7 @@ use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{Action, Applied, LeaveResult};
 use tartan_decide::query;
 use tartan_model::{Authentication, DomainName, Family, NodeId, NodeName, Runtime};
+use tartan_objects::network::StoreKind;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_rpc::{Client, Handler};
 
@@ -104,7 +105,6 @@ impl SocketApi {
             Request::Plan { objects } if objects.is_empty() => {}
             Request::AllEndpoints
             | Request::EgressGateways
-            | Request::Evaluate { .. }
             | Request::EvaluateObserved(_)
             | Request::Plan { .. }
             | Request::Outages { .. }
@@ -136,7 +136,6 @@ impl SocketApi {
             Request::Flows(query) => {
                 self.flows.answer(query, |report| ok(&report)).inspect(|_| tartan_kernel::trim_heap())
             }
-            Request::Evaluate { objects, connections } => Ok(ok(&self.evaluate(objects, &connections)?)),
             Request::EvaluateObserved(query) => Ok(ok(&self.evaluate_observed(query)?)),
             Request::Explain(asked) => Ok(ok(&self.explain(asked)?)),
             Request::ExplainWithProbe(asked) => Ok(ok(&self.explain_with_probe(&asked)?)),
@@ -191,7 +190,6 @@ impl SocketApi {
             Request::Change { objects, deleted } => Ok(ok(&self.apply(objects, &deleted)?)),
             Request::Get { kind, name } => Ok(ok(&self.get(kind, name.as_deref())?)),
             Request::Delete { kind, name } => Ok(ok(&self.delete(kind, name)?)),
-            Request::Wait => self.wait_for_all().map(|_| ok(&())),
             Request::Confirm => Ok(ok(&self.wait_for_all()?)),
             Request::Leave(leave) => Ok(ok(&self.leave(leave)?)),
             Request::StopMakingNetworks => {
@@ -248,20 +246,13 @@ impl SocketApi {
         self.inbox.ask(needs, REQUEST_TIMEOUT, answer)?
     }
 
-    /// Returns stored objects. A Calico policy without `types` gets the directions that it has in this cluster.
+    /// Returns stored objects. A Calico policy without `types` gets the directions that it isolates.
     fn get(&self, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
         let mut objects = self.cluster.get(kind, name)?;
-        let mut setting = None;
         for object in &mut objects {
             let Object::Policy(object) = object else { continue };
             let Some(spec) = object.calico_policy().filter(|spec| spec.types.is_empty()) else { continue };
-            let missing_types = match setting {
-                Some(known) => known,
-                None => self
-                    .answer(Needs::NOTHING, |view| Ok(view.state.world().networks.missing_policy_types()))?,
-            };
-            setting = Some(missing_types);
-            object.set_types(spec.directions(missing_types));
+            object.set_types(spec.directions());
         }
         Ok(objects)
     }
@@ -544,13 +535,11 @@ impl SocketApi {
             Object::ClusterNetwork(stored) => Some(stored),
             _ => None,
         });
-        network.complete(stored);
-        network.record_defaults(stored);
-        let default = if stored.is_none() { self.default_authentication(earlier)? } else { None };
-        network.record_authentication(stored, default);
-        if stored.is_none() && !self.cluster.reports_own_pods() {
-            network.spec.services.get_or_insert(true);
+        if stored.is_none() && network.spec.authentication.is_none() {
+            network.spec.authentication = self.default_authentication(earlier)?;
         }
+        let store = if self.cluster.reports_own_pods() { StoreKind::Kubernetes } else { StoreKind::KeyValue };
+        network.record_defaults(stored, store);
         Ok(())
     }
 
@@ -571,9 +560,7 @@ impl SocketApi {
         self.answer(Needs::NOTHING, |view| {
             let mut peers = view.state.world().peers.iter();
             let needs_password = view.installation.has_password()
-                || peers.any(|peer| {
-                    !peer.supports_node_keys() || peer.health.as_ref().is_some_and(|it| it.has_password)
-                });
+                || peers.any(|peer| peer.health.as_ref().is_some_and(|it| it.has_password));
             Ok(Some(if needs_password { Authentication::Password } else { Authentication::NodeKeys }))
         })
     }

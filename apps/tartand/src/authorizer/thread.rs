@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixListener;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use tartan_authz::{Answer, Check, Judge, Reply, Server};
 use tartan_decide::{
     AnswerLifetime, CacheInvalidation, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest,
@@ -70,7 +71,7 @@ impl AuthorizerThread {
     }
 
     fn server(&self) -> io::Result<Arc<Server>> {
-        let mut server = lock(&self.server);
+        let mut server = self.server.lock();
         if let Some(server) = server.as_ref() {
             return Ok(server.clone());
         }
@@ -100,7 +101,7 @@ impl Authorizer for AuthorizerThread {
             state.pods.extract_if(.., |_, other| other.key == *pod).map(|(number, _)| number).collect()
         };
         // Release the state's lock first, because the server's thread may need it while it closes the connections.
-        let server = lock(&self.server).clone();
+        let server = self.server.lock().clone();
         closed.iter().for_each(|number| server.iter().for_each(|server| server.close(*number)));
     }
 
@@ -130,7 +131,7 @@ impl Judge for SharedEvaluator {
 
 impl Evaluator {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Converts a proxy's message to a [`Request`]. Returns `None` if the pod is unknown or an address is missing.
@@ -248,7 +249,7 @@ impl Evaluator {
     /// Returns the original source address of a connection that seems to come from this node, or `None` if the kernel
     /// does not know the connection.
     fn origin(&self, question: &ProxyQuestion) -> Result<Option<IpAddr>, KernelError> {
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         if clients.is_none() {
             *clients = Some(ClientLookup::open()?);
         }
@@ -279,8 +280,4 @@ fn rule_of(step: Option<&Step>) -> String {
         Some(Step { policy, .. }) => format!("{policy}, no rule"),
         None => "no policy".into(),
     }
-}
-
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
+use tartan_model::NetworkName;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 
 use crate::cluster::entry::encode;
-use crate::cluster::separate;
+use crate::cluster::separate::{self, NetworkEntries};
 use crate::reply::failure;
 
 /// One part of a change.
@@ -37,18 +38,16 @@ pub(super) struct WritePlan {
 }
 
 impl WritePlan {
-    /// Compares the edits with the stored entries. `oldest` is the schema generation of the oldest agents that may share
-    /// the store.
+    /// Compares the edits with the stored entries.
     pub(super) fn new(
         edits: &[Edit],
-        oldest: u32,
         read: Read<'_>,
         is_remembered: IsRemembered<'_>,
     ) -> Result<WritePlan, Failure> {
         let mut plan = WritePlan::default();
         for edit in edits {
             let action = match edit {
-                Edit::Put(object) => Some(plan.put(object, oldest, read)?),
+                Edit::Put(object) => Some(plan.put(object, read)?),
                 Edit::Delete(key) => plan.delete(key, read, is_remembered)?,
             };
             plan.actions.push(action);
@@ -56,28 +55,47 @@ impl WritePlan {
         Ok(plan)
     }
 
-    fn put(&mut self, object: &Object, oldest: u32, read: Read<'_>) -> Result<Action, Failure> {
+    fn put(&mut self, object: &Object, read: Read<'_>) -> Result<Action, Failure> {
         let kind = object.kind();
         let name = object.name();
         let Some(key) = ObjectKey::new(kind, &name) else {
             return Err(failure(FailureCode::Invalid, format!("{kind} {name:?}: invalid name")));
         };
-        let mut rest = object.clone();
-        let mut has_same_settings = true;
-        // Write the separate settings first, so that no older agent acts on a network without them.
-        if let Object::ClusterNetwork(network) = &mut rest {
-            for (key, value) in separate::take(network, oldest) {
-                has_same_settings &= self.replace(key, value.clone(), read)? == value;
-            }
+        if let Some(network) = key.network_name() {
+            return self.put_network(&network, object, read);
         }
         // An unchanged object is written too if its source file or line has changed.
-        let text = encode(&rest);
+        let text = encode(object);
         let Some(old) = self.replace(key.to_string(), Some(text.clone()), read)? else {
             return Ok(Action::Created);
         };
         let is_same =
-            old == text || Object::from_stored(kind, &old).is_ok_and(|old| old.eq_ignoring_source(&rest));
-        Ok(if is_same && has_same_settings { Action::Unchanged } else { Action::Configured })
+            old == text || Object::from_stored(kind, &old).is_ok_and(|old| old.eq_ignoring_source(object));
+        Ok(if is_same { Action::Unchanged } else { Action::Configured })
+    }
+
+    /// Stores a network as one entry. An unchanged network is not written even if it is split, because in a mesh the write of a
+    /// node with outdated records would replace newer settings.
+    fn put_network(
+        &mut self,
+        name: &NetworkName,
+        network: &Object,
+        read: Read<'_>,
+    ) -> Result<Action, Failure> {
+        let stored = NetworkEntries::read(name, |key| self.current(key, read))?;
+        let value = Some(encode(network));
+        let is_split = stored.egress_to_node.is_some() || stored.transport.is_some();
+        // An interrupted command has left outdated entries, which agents of 0.4.0 prefer to the network's keys.
+        let is_half_written = is_split && stored.network == value;
+        if !is_half_written && stored.whole().is_ok_and(|whole| whole.as_ref() == Some(network)) {
+            return Ok(Action::Unchanged);
+        }
+        // In the other order, an interrupted command would leave the network without its encryption.
+        self.replace(ObjectKey::network(name).to_string(), value, read)?;
+        for key in separate::keys(name) {
+            self.replace(key, None, read)?;
+        }
+        Ok(if stored.network.is_some() { Action::Configured } else { Action::Created })
     }
 
     fn delete(
@@ -100,12 +118,17 @@ impl WritePlan {
         Ok(exists.then_some(Action::Deleted))
     }
 
+    /// Returns the value that an entry has after the writes planned so far.
+    fn current(&self, key: &str, read: Read<'_>) -> Result<Value, Failure> {
+        match self.positions.get(key).and_then(|position| self.writes.get(*position)) {
+            Some((_, planned)) => Ok(planned.clone()),
+            None => read(key),
+        }
+    }
+
     /// Plans a write if the entry has another value. Returns the previous value.
     fn replace(&mut self, key: String, value: Value, read: Read<'_>) -> Result<Value, Failure> {
-        let old = match self.positions.get(&key).and_then(|position| self.writes.get(*position)) {
-            Some((_, planned)) => planned.clone(),
-            None => read(&key)?,
-        };
+        let old = self.current(&key, read)?;
         if old != value {
             self.positions.insert(key.clone(), self.writes.len());
             self.writes.push((key, value));

@@ -5,11 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tartan_decide::Update;
 
 use crate::cluster::{ClusterEvent, EventSink};
@@ -47,7 +48,7 @@ impl Reporter {
     /// Applies `change` and reports the resulting set. Returns false if the agent has stopped.
     fn report(&self, change: impl FnOnce(&mut Known)) -> bool {
         // Hold the lock while sending, so that the last report is always the newest set.
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         change(&mut known);
         let all = &known.configured | &known.discovered;
         self.events.put(ClusterEvent::Update(Update::StoreServers(all)))

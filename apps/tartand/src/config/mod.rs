@@ -154,8 +154,7 @@ struct Flags {
     #[arg(long, env = "TARTAN_WIREGUARD_PORT", value_name = "PORT")]
     wireguard_port: Option<Port>,
     /// The backend of the anti-spoofing guards. `bpf`: BPF programs where the kernel supports them (since Linux 6.4),
-    /// nftables rules elsewhere. `nftables`: always nftables rules. The former names `programs` and `rules` are accepted
-    /// [default: `bpf`]
+    /// nftables rules elsewhere. `nftables`: always nftables rules. [default: `bpf`]
     #[arg(long, env = "TARTAN_GUARDS", value_enum, value_name = "BACKEND")]
     guards: Option<Guards>,
     /// The container runtime's CNI configuration directory. The agent writes `10-tartan.conflist` there as soon as it can
@@ -217,12 +216,8 @@ struct File {
 pub enum Guards {
     /// BPF programs where the kernel supports them, nftables otherwise.
     #[default]
-    #[serde(alias = "programs")]
-    #[value(alias = "programs")]
     Bpf,
     /// Filter with nftables rules, even if the kernel supports the BPF programs.
-    #[serde(alias = "rules")]
-    #[value(alias = "rules")]
     Nftables,
 }
 

@@ -4,16 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use nix::sys::eventfd::{EfdFlags, EventFd};
 use tartan_dataplane::SysctlKey;
 use tartan_kernel::Sweep;
 use tartan_model::NodeId;
+use tartan_threads::Job;
 
 use crate::kernel::NodeKernel;
 use crate::poll::PollSet;
@@ -25,7 +22,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// A pass over the conntrack table that deletes stale entries (a sweep), and the facts to record once it succeeds.
 #[derive(Debug, Default)]
-pub(super) struct Job {
+pub(super) struct Batch {
     pub(super) sweep: Sweep,
     /// The addresses that have no conntrack entries after the sweep.
     pub(super) emptied: BTreeSet<IpAddr>,
@@ -33,9 +30,9 @@ pub(super) struct Job {
     pub(super) arrivals: BTreeMap<NodeId, u64>,
 }
 
-impl Job {
+impl Batch {
     /// Adds the work of an earlier job that has failed.
-    pub(super) fn repeat(&mut self, earlier: Job) {
+    pub(super) fn repeat(&mut self, earlier: Batch) {
         let later = std::mem::replace(self, earlier);
         self.sweep.stale.extend(later.sweep.stale);
         self.sweep.surveyed.extend(later.sweep.surveyed);
@@ -48,21 +45,21 @@ impl Job {
 pub(super) type Outcome = Result<BTreeSet<IpAddr>, String>;
 
 pub(super) struct SweepQueue {
-    pub(super) next: Job,
+    pub(super) next: Batch,
     next_start: Instant,
-    running: Option<(Job, Instant, Receiver<Outcome>)>,
-    finished: Arc<EventFd>,
+    /// The work of the running job, and the time of its start.
+    running: Option<(Batch, Instant)>,
+    job: Job<Outcome>,
 }
 
 impl SweepQueue {
     pub(super) fn new(now: Instant) -> anyhow::Result<SweepQueue> {
-        let finished = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
-        let finished = Arc::new(finished.context("cannot create an eventfd")?);
-        Ok(SweepQueue { next: Job::default(), next_start: now, running: None, finished })
+        let job = Job::new().context("cannot create an eventfd")?;
+        Ok(SweepQueue { next: Batch::default(), next_start: now, running: None, job })
     }
 
     pub(super) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
-        polls.tick_on(self.finished.as_fd());
+        polls.tick_on(self.job.as_fd());
         polls.tick_at(self.is_ready().then_some(self.next_start));
     }
 
@@ -73,7 +70,7 @@ impl SweepQueue {
         }
     }
 
-    pub(super) fn jobs(&self) -> impl Iterator<Item = &Job> {
+    pub(super) fn jobs(&self) -> impl Iterator<Item = &Batch> {
         self.running.iter().map(|(job, ..)| job).chain([&self.next])
     }
 
@@ -94,11 +91,9 @@ impl SweepQueue {
         kernel: &impl NodeKernel,
         is_urgent: bool,
         now: Instant,
-    ) -> Option<(Job, Outcome)> {
-        if let Some((_, started, receiver)) = &self.running {
-            // The thread signals the eventfd after sending its result. Until then, this read fails.
-            self.finished.read().ok()?;
-            let outcome = receiver.try_recv().unwrap_or_else(|error| Err(error.to_string()));
+    ) -> Option<(Batch, Outcome)> {
+        if let Some((_, started)) = &self.running {
+            let outcome = self.job.take()?;
             let pause = now.saturating_duration_since(*started) * TIME_SHARE;
             self.next_start = now + if outcome.is_ok() { pause.min(MAX_PAUSE) } else { MAX_PAUSE };
             return self.running.take().map(|(job, ..)| (job, outcome));
@@ -111,17 +106,14 @@ impl SweepQueue {
         if kernel.sysctl_value(&SysctlKey::ConntrackCount).is_none_or(|count| count == 0) {
             return Some((job, Ok(BTreeSet::new())));
         }
-        let (sweep, finished, (sender, receiver)) = (job.sweep.clone(), self.finished.clone(), channel());
-        let run = move || {
-            // The send and the write fail only if the agent is stopping.
-            sender.send(sweep.run().map_err(|error| error_chain(&error))).ok();
-            finished.write(1).ok();
-        };
-        if let Err(error) = thread::Builder::new().name("conntrack".into()).spawn(run) {
+        let sweep = job.sweep.clone();
+        if let Err(error) =
+            self.job.start("conntrack", move || sweep.run().map_err(|error| error_chain(&error)))
+        {
             self.next_start = now + MAX_PAUSE;
             return Some((job, Err(error.to_string())));
         }
-        self.running = Some((job, now, receiver));
+        self.running = Some((job, now));
         None
     }
 }

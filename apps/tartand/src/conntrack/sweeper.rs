@@ -15,7 +15,7 @@ use tartan_kernel::Cutoff;
 use tartan_model::{Attachment, Cidr, Endpoint};
 
 use super::owners::Owners;
-use super::queue::{Job, Outcome, SweepQueue};
+use super::queue::{Batch, Outcome, SweepQueue};
 use super::watermarks::Watermarks;
 use crate::kernel::NodeKernel;
 use crate::poll::PollSet;
@@ -246,7 +246,7 @@ impl Sweeper {
         let mac = world.workloads.published_at(&node, key).and_then(|it| it.mac);
         let has_moved = mac.is_some_and(|mac| self.owners.is_latest(pod.pod, mac, &pod.addresses));
         mac.inspect(|mac| self.owners.record(pod.pod, *mac, &pod.addresses));
-        // `since_ms` is 0 if the other node runs an older release that does not publish it.
+        // `since_ms` is 0 for a pod that an earlier release added without recording it.
         let cutoff = (since_ms > 0 && !has_moved).then_some(cutoff);
         for address in pod.addresses.iter().copied() {
             self.hand_over(address, cutoff);
@@ -266,7 +266,7 @@ impl Sweeper {
         }
     }
 
-    fn finish(&mut self, job: Job, outcome: Outcome, state: &mut NodeState) {
+    fn finish(&mut self, job: Batch, outcome: Outcome, state: &mut NodeState) {
         let in_use = match outcome {
             Ok(in_use) => in_use,
             Err(reason) => {

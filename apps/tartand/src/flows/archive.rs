@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use tartan_api::explain::Verdict;
 use tartan_api::flows::{Decision, FlowQuery, FlowReport};
 use tartan_decide::{World, query};
@@ -41,10 +41,6 @@ struct Status {
     skipped: u64,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Archive {
     pub(crate) fn new(state_dir: &Path, export: Option<PathBuf>, has_counters: bool) -> Archive {
         Archive {
@@ -62,13 +58,13 @@ impl Archive {
 
     /// Reads the history. A damaged file is ignored, and later replaced.
     pub(super) fn load(&self) -> Option<FlowReport> {
-        *lock(&self.history) = HistoryWriter::default();
+        *self.history.lock() = HistoryWriter::default();
         let path = self.history_path.display();
         let warn = |error: &anyhow::Error| {
             warn!("the flow log starts without its history: cannot read {path}: {error}")
         };
         let saved = history::load(&self.history_path).inspect_err(warn).ok()??;
-        self.counters.iter().for_each(|counters| lock(counters).start_from(&own_edges(&saved)));
+        self.counters.iter().for_each(|counters| counters.lock().start_from(&own_edges(&saved)));
         Some(saved)
     }
 
@@ -78,7 +74,7 @@ impl Archive {
 
     /// Saves the answer to [`Archive::sums_query`].
     pub(crate) fn save_sums(&self, report: &FlowReport, is_last: bool) {
-        let saved = lock(&self.history).save(&self.history_path, report, is_last, Instant::now());
+        let saved = self.history.lock().save(&self.history_path, report, is_last, Instant::now());
         self.record("the flow log's history will be lost at the next restart", saved);
     }
 
@@ -92,18 +88,20 @@ impl Archive {
             .map(|(preview, [now, staged])| preview.newly_denied(&now, staged))
             .unwrap_or_default();
         let denied: BTreeSet<usize> = denied.keys().filter_map(|at| positions.get(*at).copied()).collect();
-        lock(&self.status).staged_denied = denied.len();
-        self.counters.iter().for_each(|counters| lock(counters).update(&edges, &denied, report.coverage.now));
+        self.status.lock().staged_denied = denied.len();
+        self.counters
+            .iter()
+            .for_each(|counters| counters.lock().update(&edges, &denied, report.coverage.now));
     }
 
     /// Returns the query for the next records, or `None` if they are not exported or another thread is still writing some.
     pub(crate) fn records_query(&self, now_ms: u64) -> Option<FlowQuery> {
-        Some(self.export.as_ref()?.try_lock().ok()?.query(now_ms))
+        Some(self.export.as_ref()?.try_lock()?.query(now_ms))
     }
 
     /// Exports the answer to [`Archive::records_query`].
     pub(crate) fn export(&self, report: &FlowReport, world: impl FnOnce() -> Option<Box<World>>) {
-        let Some(mut export) = self.export.as_ref().map(lock) else { return };
+        let Some(mut export) = self.export.as_ref().map(Mutex::lock) else { return };
         let staged = |flows: &[Flow<'_>]| -> Option<Vec<Option<Verdict>>> {
             let (edges, indexes) = report.has_staged_policies.then(|| edges_of(flows))?;
             let (preview, [_, staged]) = evaluate_staged(report, &edges.iter().collect::<Vec<_>>(), world)?;
@@ -111,13 +109,13 @@ impl Archive {
             Some(indexes.into_iter().map(|at| Some(decisions.get(at)?.as_ref()?.verdict)).collect())
         };
         let written = export.write(report, |flows| staged(flows).unwrap_or_default());
-        lock(&self.status).skipped += report.coverage.omitted + report.coverage.skipped;
+        self.status.lock().skipped += report.coverage.omitted + report.coverage.skipped;
         let context = || format!("cannot write {}", export.path.display());
         self.record("connection records are not exported", written.with_context(context));
     }
 
     fn record(&self, consequence: &'static str, result: Result<()>) {
-        let errors = &mut lock(&self.status).errors;
+        let errors = &mut self.status.lock().errors;
         match result {
             Ok(()) => drop(errors.remove(consequence)),
             Err(error) if errors.insert(consequence, format!("{error:#}")).is_none() => {
@@ -128,17 +126,17 @@ impl Archive {
     }
 
     pub(super) fn conditions(&self, out: &mut Conditions) {
-        for (consequence, error) in &lock(&self.status).errors {
+        for (consequence, error) in &self.status.lock().errors {
             out.add(Code::FlowLogNotSaved, format!("{consequence}: {error}"));
         }
     }
 
     pub(super) fn metrics(&self, out: &mut Samples) {
-        let Status { staged_denied, skipped, .. } = *lock(&self.status);
+        let Status { staged_denied, skipped, .. } = *self.status.lock();
         let help = "Observed workload pairs and ports that staged policies would deny";
         out.gauge("policy_staged_denied_pairs", help, &[], staged_denied);
         out.counter("flow_file_skipped_records", "Records that came too fast to be exported", &[], skipped);
-        self.counters.iter().for_each(|counters| lock(counters).write(out));
+        self.counters.iter().for_each(|counters| counters.lock().write(out));
     }
 }
 

@@ -2,87 +2,44 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::ops::ControlFlow;
+use std::thread;
 use std::time::Instant;
 
-use nix::sys::eventfd::EventFd;
 use tartan_decide::query::GatewayElection;
 use tartan_kernel::EchoSockets;
 use tartan_model::{Family, Name, NodeId};
 use tartan_probe::{echo_payload, echo_request};
 use tartan_services::election::{RoutedElection, TICK};
+use tartan_threads::{Mailbox, Signal, Worker};
 
 /// The ICMP identifier of the election's echo requests.
 const ECHO_ID: u16 = 0x7467;
 
-struct Shared {
-    /// New inputs, which the thread takes.
-    inputs: Option<GatewayElection>,
-    elected: BTreeMap<Name, NodeId>,
-    conflicts: BTreeMap<Name, Vec<NodeId>>,
-    must_stop: bool,
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Results {
+    pub(super) elected: BTreeMap<Name, NodeId>,
+    /// The active nodes of each gateway that has several.
+    pub(super) conflicts: BTreeMap<Name, Vec<NodeId>>,
 }
 
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The thread ends when this is dropped.
-pub(super) struct ElectionThread {
-    shared: Arc<Mutex<Shared>>,
-    handle: Option<JoinHandle<()>>,
-}
-
-impl ElectionThread {
-    /// Starts the thread, which writes to `signal` when an active node changes. `previous` has the active nodes so far.
-    pub(super) fn start(
-        inputs: GatewayElection,
-        previous: &BTreeMap<Name, NodeId>,
-        signal: Arc<EventFd>,
-    ) -> anyhow::Result<ElectionThread> {
-        let start = Instant::now();
-        let mut voter = Voter {
-            sockets: EchoSockets::open(ECHO_ID)?.reading_whole_messages(),
-            election: RoutedElection::new(inputs.seats, previous, start.elapsed()),
-            addresses: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-            start,
-        };
-        voter.set_addresses(inputs.addresses);
-        let shared = Arc::new(Mutex::new(Shared {
-            inputs: None,
-            elected: previous.clone(),
-            conflicts: BTreeMap::new(),
-            must_stop: false,
-        }));
-        let for_thread = shared.clone();
-        let handle =
-            thread::Builder::new().name("gateways".into()).spawn(move || voter.run(&for_thread, &signal))?;
-        Ok(ElectionThread { shared, handle: Some(handle) })
-    }
-
-    pub(super) fn send(&self, inputs: GatewayElection) {
-        lock(&self.shared).inputs = Some(inputs);
-    }
-
-    pub(super) fn elected(&self) -> BTreeMap<Name, NodeId> {
-        lock(&self.shared).elected.clone()
-    }
-
-    /// Returns the active nodes of each gateway that has several.
-    pub(super) fn conflicts(&self) -> BTreeMap<Name, Vec<NodeId>> {
-        lock(&self.shared).conflicts.clone()
-    }
-}
-
-impl Drop for ElectionThread {
-    fn drop(&mut self) {
-        lock(&self.shared).must_stop = true;
-        if let Some(handle) = self.handle.take() {
-            handle.join().ok();
-        }
-    }
+/// Starts the thread, which raises `signal` when its results change. `previous` has the active nodes so far.
+pub(super) fn start(
+    inputs: GatewayElection,
+    previous: &BTreeMap<Name, NodeId>,
+    signal: Signal,
+) -> anyhow::Result<Worker<GatewayElection, Results>> {
+    let start = Instant::now();
+    let mut voter = Voter {
+        sockets: EchoSockets::open(ECHO_ID)?.reading_whole_messages(),
+        election: RoutedElection::new(inputs.seats, previous, start.elapsed()),
+        addresses: BTreeMap::new(),
+        nodes: BTreeMap::new(),
+        start,
+    };
+    voter.set_addresses(inputs.addresses);
+    let results = Results { elected: previous.clone(), conflicts: BTreeMap::new() };
+    Ok(Worker::start("gateways", results, signal, move |mailbox| voter.run(mailbox))?)
 }
 
 /// The state of the thread.
@@ -97,21 +54,15 @@ struct Voter {
 }
 
 impl Voter {
-    fn run(mut self, shared: &Mutex<Shared>, signal: &EventFd) {
+    fn run(mut self, mailbox: &Mailbox<GatewayElection, Results>) {
         loop {
             self.receive();
             self.send();
-            let mut shared = lock(shared);
-            if shared.must_stop {
-                return;
-            }
-            if shared.elected != *self.election.elected() {
-                shared.elected = self.election.elected().clone();
-                signal.write(1).ok();
-            }
-            shared.conflicts = self.election.lasting_conflicts();
-            let inputs = shared.inputs.take();
-            drop(shared);
+            let results = Results {
+                elected: self.election.elected().clone(),
+                conflicts: self.election.lasting_conflicts(),
+            };
+            let ControlFlow::Continue(inputs) = mailbox.exchange(results) else { return };
             if let Some(inputs) = inputs {
                 self.election.set_inputs(inputs.seats, self.start.elapsed());
                 self.set_addresses(inputs.addresses);

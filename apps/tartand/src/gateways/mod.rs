@@ -8,16 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use nix::sys::eventfd::{EfdFlags, EventFd};
 use tartan_dataplane::egress;
-use tartan_decide::query::GatewayFitness;
+use tartan_decide::query::{GatewayElection, GatewayFitness};
 use tartan_decide::{GatewayUpdate, Scope, Update, World, query};
 use tartan_kernel::Kernel;
 use tartan_model::{Code, Name, NodeId};
+use tartan_threads::{Signal, Worker};
 use tracing::{info, warn};
 
 use crate::kernel::{KernelSync, NodeKernel};
@@ -25,7 +24,6 @@ use crate::monitor::{Conditions, Context, Monitored, Report};
 use crate::poll::PollSet;
 use crate::routing::Routing;
 use crate::state::NodeState;
-use election::ElectionThread;
 use sweep::Sweeper;
 
 /// How long a gateway must lack an active node before that is reported. An election takes less time.
@@ -34,10 +32,10 @@ const SESSION_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Gateways {
     /// The thread, which runs only while there is an EgressGateway.
-    thread: Option<ElectionThread>,
+    thread: Option<Worker<GatewayElection, election::Results>>,
     failure: Option<String>,
-    /// The threads signal this when they have results.
-    signal: Arc<EventFd>,
+    /// The thread raises this when its results change.
+    signal: Signal,
     /// True if decisions have changed since [`Gateways::settle`] last ran.
     is_stale: bool,
     fitness: GatewayFitness,
@@ -51,13 +49,11 @@ pub(crate) struct Gateways {
 
 impl Gateways {
     pub(crate) fn new(now: Instant) -> anyhow::Result<Gateways> {
-        let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
-        let signal = Arc::new(EventFd::from_flags(flags).context("cannot create an eventfd")?);
         Ok(Gateways {
             thread: None,
             failure: None,
-            sweeper: Sweeper::new(signal.clone(), now),
-            signal,
+            sweeper: Sweeper::new(now)?,
+            signal: Signal::new().context("cannot create an eventfd")?,
             is_stale: true,
             fitness: GatewayFitness::default(),
             sessions_at: None,
@@ -68,7 +64,7 @@ impl Gateways {
 
     /// Continues with the previous agent's active nodes, so that a restart interrupts no traffic.
     pub(crate) fn restore(&mut self, file: PathBuf, kernel: &mut Kernel, state: &mut NodeState) {
-        if kernel.has_egress_table() {
+        if tartan_kernel::has_egress_table(kernel) {
             let saved = std::fs::read(&file).unwrap_or_default();
             state.apply(Update::Gateways(GatewayUpdate::Elected(
                 serde_json::from_slice(&saved).unwrap_or_default(),
@@ -80,7 +76,7 @@ impl Gateways {
 
     pub(crate) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
         polls.tick_on(self.signal.as_fd());
-        polls.tick_at(self.sweeper.deadline());
+        self.sweeper.register(polls);
         polls.tick_at(self.sessions_at);
     }
 
@@ -105,8 +101,8 @@ impl Gateways {
         is_connected: bool,
         now: Instant,
     ) -> bool {
-        // The signal only wakes the event loop. The threads keep their results.
-        self.signal.read().ok();
+        // The signal only wakes the event loop. The thread keeps its results.
+        self.signal.take();
         if !state.world().local.in_sync() || sync.kernel().real().is_none() {
             return false;
         }
@@ -134,7 +130,7 @@ impl Gateways {
             self.vacant_since =
                 vacant.map(|name| (name.clone(), *self.vacant_since.get(&name).unwrap_or(&now))).collect();
         }
-        let elected = self.thread.as_ref().map(ElectionThread::elected).unwrap_or_default();
+        let elected = self.thread.as_ref().map(|thread| thread.results().elected).unwrap_or_default();
         if elected != *world.gateways.elected() {
             self.record(world, &elected);
             state.apply(Update::Gateways(GatewayUpdate::Elected(elected)));
@@ -164,7 +160,7 @@ impl Gateways {
         if let Some(thread) = &self.thread {
             return thread.send(inputs);
         }
-        let started = ElectionThread::start(inputs, world.gateways.elected(), self.signal.clone());
+        let started = election::start(inputs, world.gateways.elected(), self.signal.clone());
         self.failure = started.as_ref().err().map(|error| format!("cannot elect egress gateways: {error:#}"));
         self.thread = started.ok();
     }
@@ -192,7 +188,7 @@ impl Monitored for Gateways {
                 out.push(Report::of(&condition));
             }
         }
-        for (name, nodes) in self.thread.iter().flat_map(ElectionThread::conflicts) {
+        for (name, nodes) in self.thread.iter().flat_map(|thread| thread.results().conflicts) {
             out.push(Report::of(&query::split_gateway(context.world, name, &nodes)));
         }
         for condition in query::gateways_with_service_addresses(context.world) {

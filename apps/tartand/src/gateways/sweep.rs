@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, TryRecvError, channel};
-use std::thread;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use nix::sys::eventfd::EventFd;
+use anyhow::Context;
 use tartan_dataplane::SysctlKey;
 use tartan_decide::World;
 use tartan_decide::query::{self, Translation, TranslationCheck};
 use tartan_kernel::{Kernel, Translated, forget_translations};
 use tartan_model::Code;
+use tartan_threads::Job;
 
 use crate::monitor::Conditions;
+use crate::poll::PollSet;
 use crate::reply::error_chain;
 use crate::services::own_addresses;
 
@@ -43,31 +43,34 @@ pub(super) struct Sweeper {
     /// The time of the next count. `None` while there is nothing to do without a change.
     check_at: Option<Instant>,
     started_at: Instant,
-    /// The result of the running pass, and the number of entries in `former` that it covers.
-    running: Option<(Receiver<Result<Findings, String>>, usize)>,
-    signal: Arc<EventFd>,
+    job: Job<Result<Findings, String>>,
+    /// The number of entries in `former` that the running pass covers.
+    covered: usize,
     crowded: Vec<String>,
     failure: Option<String>,
 }
 
 impl Sweeper {
-    pub(super) fn new(signal: Arc<EventFd>, now: Instant) -> Sweeper {
-        Sweeper {
+    pub(super) fn new(now: Instant) -> anyhow::Result<Sweeper> {
+        Ok(Sweeper {
             local: BTreeMap::new(),
             former: Vec::new(),
             reassignments: 0,
             is_due: false,
             check_at: None,
             started_at: now,
-            running: None,
-            signal,
+            job: Job::new().context("cannot create an eventfd")?,
+            covered: 0,
             crowded: Vec::new(),
             failure: None,
-        }
+        })
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
-        if self.running.is_some() { None } else { self.check_at }
+    pub(super) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
+        polls.tick_on(self.job.as_fd());
+        if !self.job.is_running() {
+            polls.tick_at(self.check_at);
+        }
     }
 
     /// Schedules a pass if the translation of an existing pod has changed, and returns true in that case.
@@ -88,14 +91,11 @@ impl Sweeper {
     }
 
     pub(super) fn settle(&mut self, kernel: &mut Kernel, world: &World, now: Instant) {
-        if let Some((receiver, covered)) = &self.running {
-            let covered = *covered;
-            match receiver.try_recv() {
-                Err(TryRecvError::Empty) => return,
-                outcome => {
-                    self.finish(outcome.unwrap_or_else(|error| Err(error.to_string())), covered, kernel)
-                }
-            }
+        if let Some(outcome) = self.job.take() {
+            self.finish(outcome, kernel);
+        }
+        if self.job.is_running() {
+            return;
         }
         if self.check_at.is_some_and(|at| now >= at) {
             let has_many =
@@ -119,24 +119,16 @@ impl Sweeper {
     }
 
     fn start(&mut self, check: TranslationCheck) {
-        let signal = self.signal.clone();
-        let (sender, receiver) = channel();
-        let run = move || {
-            // The send and the write fail only if the agent is stopping.
-            sender.send(pass(check)).ok();
-            signal.write(1).ok();
-        };
-        match thread::Builder::new().name("egress-flows".into()).spawn(run) {
-            Ok(_) => self.running = Some((receiver, self.former.len())),
+        match self.job.start("egress-flows", move || pass(check)) {
+            Ok(()) => self.covered = self.former.len(),
             Err(error) => self.failure = Some(error.to_string()),
         }
     }
 
-    fn finish(&mut self, outcome: Result<Findings, String>, covered: usize, kernel: &mut Kernel) {
-        self.running = None;
+    fn finish(&mut self, outcome: Result<Findings, String>, kernel: &mut Kernel) {
         self.failure = outcome.as_ref().err().cloned();
         let Ok(findings) = outcome else { return };
-        self.former.drain(..covered);
+        self.former.drain(..self.covered);
         kernel.invalidate_flows(&findings.clients);
         self.crowded.clear();
         for ((source, _, server), count) in findings.connections {

@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use tartan_dataplane::firewall::{
     ForeignChain, ForwardedConnection, Interface, LeftoverPass, Obstacle, PodTraffic, RulePlace,
-    bypassed_rules, docker_only_rules, is_docker_bridge, leftover_passes, obstacles,
+    docker_only_rules, is_docker_bridge, leftover_passes, obstacles,
 };
 use tartan_decide::{World, query};
 use tartan_kernel::KernelError;
-use tartan_model::{Cidr, Code, CutTraffic, Family, InterfaceAddress, Names};
+use tartan_model::{Cidr, Code, CutTraffic, Family, InterfaceAddress};
 
 use super::node_kernel::NodeKernel;
 use crate::monitor::{Conditions, Context, Monitored, Report};
@@ -28,7 +28,6 @@ pub(crate) struct HostFirewall {
     read_error: Option<String>,
     obstacles: Vec<Obstacle>,
     leftover_passes: Vec<LeftoverPass>,
-    bypassed: Vec<RulePlace>,
     docker_only: Vec<RulePlace>,
     /// True if the agent has enabled forwarding, and Docker's nftables backend relies on a firewall that does not exist.
     forwards_unfiltered: bool,
@@ -63,7 +62,6 @@ impl HostFirewall {
         let pools: Vec<Cidr> = traffic.iter().map(|it| it.pool).collect();
         self.obstacles = obstacles(&self.chains, &traffic);
         self.leftover_passes = leftover_passes(&self.chains, &pools);
-        self.bypassed = bypassed_rules(&self.chains);
         self.docker_only = docker_only_rules(&self.chains, &docker_subnets(world), &pools);
         self.forwards_unfiltered = kernel.has_enabled_forwarding()
             && self.chains.iter().any(|chain| chain.table == DOCKER_TABLE)
@@ -114,7 +112,7 @@ fn describe(rules: &[RulePlace]) -> Option<String> {
 }
 
 impl Monitored for HostFirewall {
-    fn conditions(&self, cx: &Context<'_>, out: &mut Conditions) {
+    fn conditions(&self, _: &Context<'_>, out: &mut Conditions) {
         if let Some(error) = &self.read_error {
             let message = format!("cannot check whether other firewall rules block pod traffic: {error}");
             out.add(Code::ForeignRuleBlocksPods, message);
@@ -126,15 +124,6 @@ impl Monitored for HostFirewall {
             out.push(Report::new(Code::ForeignRuleBlocksPods, obstacle.to_string()).cutting(cuts));
         }
         out.add_each(Code::LeftoverRuleNeeded, self.leftover_passes.iter().map(ToString::to_string));
-        if let Some(rules) = describe(&self.bypassed) {
-            let networks =
-                Names::of(cx.world.networks.iter().filter(|it| !it.docker_user_rules).map(|it| &it.name));
-            let message = format!(
-                "Tartan's containers bypass {rules}, so their ports may be open; set `dockerUserRules: true` in the \
-                 ClusterNetwork {networks}"
-            );
-            out.push(Report::new(Code::HostRuleBypassed, message).counting(self.bypassed.len()));
-        }
         if let Some(rules) = describe(&self.docker_only) {
             let message = format!(
                 "a rule that names Docker's bridge or subnet does not apply to Tartan's containers: {rules}; add a copy \

@@ -1,10 +1,10 @@
 //! The table of lookups, which the event loop and the threads for DNS answers share.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::{Mutex, MutexGuard};
 use tartan_dataplane::lookups::Message;
 use tartan_kernel::{Messenger, PacketLog};
 use tartan_lookups::{Lookup, LookupSource, LookupTable, Sender};
@@ -40,7 +40,7 @@ impl Learner {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Locks the table after it has read the waiting copies. A pod may connect as soon as it has its answer.

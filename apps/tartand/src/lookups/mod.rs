@@ -63,7 +63,7 @@ impl Lookups {
         let mut restore = || {
             let messenger = Messenger::open()?;
             // `settle` removes the elements that cannot be read now.
-            let elements = kernel.learned_addresses().unwrap_or_default();
+            let elements = tartan_kernel::learned_addresses(kernel).unwrap_or_default();
             let clients = query::lookup_clients(state.world());
             let table = LookupTable::restore(clients, saved.load(), elements, now_ms(), &mut |message| {
                 messenger.send(message);
@@ -78,7 +78,7 @@ impl Lookups {
             Err(error) => {
                 warn!("pods' DNS lookups are not read: {error:#}");
                 // Nothing would expire the previous agent's addresses.
-                kernel.clear_learned_addresses();
+                tartan_kernel::clear_learned_addresses(kernel);
                 Lookups { failure: Some(format!("{error:#}")), ..Lookups::default() }
             }
         }
@@ -176,10 +176,10 @@ impl Lookups {
         let keeps_former_rules = has_former_rules && sync.view().all_out_of_sync().iter().any(is_policy);
         learner.lock().table.keeps_former_rules = keeps_former_rules;
         if let Some(kernel) = sync.kernel().real()
-            && kernel.policy_table_version() != self.policy_table
-            && let Ok(found) = kernel.learned_addresses()
+            && tartan_kernel::policy_table_version(kernel) != self.policy_table
+            && let Ok(found) = tartan_kernel::learned_addresses(kernel)
         {
-            self.policy_table = kernel.policy_table_version();
+            self.policy_table = tartan_kernel::policy_table_version(kernel);
             learner.lock().change(|table, _, send| table.repair(&found, send));
         }
     }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tartan_api::container::NAME_SERVERS;
 use tartan_decide::{AddressOwner, query};
 use tartan_dns::{Client, Directory, Health, LookupUnavailable, Owner};
@@ -52,7 +53,7 @@ impl ContainerDirectory {
 
     /// Returns true if the cluster considers a node's agent dead. Only one lookup at a time waits for the store.
     fn is_dead(&self, node: &NodeId) -> bool {
-        let lock = || self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.members.lock();
         let mut cached = lock();
         if cached.as_ref().is_none_or(|(_, at)| at.elapsed() > MEMBERS_LIFETIME) {
             *cached = Some((cached.take().and_then(|(members, _)| members), Instant::now()));

@@ -46,8 +46,6 @@ impl View<'_> {
         for mut object in objects.iter().cloned() {
             if let Object::ClusterNetwork(network) = &mut object {
                 network.size_blocks(world.networks.get(&network.metadata.name));
-                // Clear the network's separately stored settings, because the new object replaces them too.
-                let _ = world.apply(Update::Transport(network.metadata.name.clone(), None));
             }
             let update = Update::from_object(object);
             // `World::apply` does not reject updates of objects.

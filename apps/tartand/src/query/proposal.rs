@@ -27,7 +27,8 @@ impl NetworkProposal {
                 |error| failure(FailureCode::Invalid, format!("ClusterNetwork {}: {error}", object.name()));
             match object {
                 Object::ClusterNetwork(network) => {
-                    proposal.networks.push(network.resolve().map_err(invalid)?)
+                    network.spec.check_retired_values().map_err(invalid)?;
+                    proposal.networks.push(network.resolve().map_err(invalid)?);
                 }
                 Object::IpPool(pool) => proposal.pools.push(pool.clone()),
                 Object::EgressGateway(gateway) => proposal.gateways.push(gateway.clone()),

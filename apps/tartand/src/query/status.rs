@@ -49,7 +49,6 @@ impl View<'_> {
             peers: self.count_peers(members),
             endpoints: world.workloads.endpoints().count(),
             guards: self.kernel.guards(),
-            guarded_by: self.kernel.guards().name().into(),
             fast_path: Some(self.kernel.fast_path()),
             flow_log: Some(self.flows.status()),
             policies: world.policy.enforced_count(),

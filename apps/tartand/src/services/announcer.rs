@@ -4,18 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
-use std::sync::Arc;
 
 use anyhow::Context;
-use nix::sys::eventfd::{EfdFlags, EventFd};
 use tartan_decide::World;
 use tartan_decide::query::LinkAddress;
 use tartan_kernel::AddressProxy;
 use tartan_model::{Code, Family, IfName, Name, Names, NodeId, ObjectName};
 use tartan_services::election::{Cluster, Holder, RateLimit, Risk};
+use tartan_threads::{Signal, Worker};
 use tracing::warn;
 
-use super::elections::{ElectionThread, Inputs, Results};
+use super::elections::{self, Inputs, Results};
 use crate::monitor::Conditions;
 use crate::poll::PollSet;
 
@@ -27,9 +26,9 @@ pub(super) struct Announcer {
     /// The cluster in the thread's last inputs.
     cluster: Option<Cluster>,
     /// The thread, which runs only while there are addresses.
-    thread: Option<ElectionThread>,
-    /// The thread signals this when its results change.
-    signal: Arc<EventFd>,
+    thread: Option<Worker<Inputs, Results>>,
+    /// The thread raises this when its results change.
+    signal: Signal,
     results: Results,
     has_new_results: bool,
     /// True if the kernel is known to answer for no address.
@@ -38,15 +37,13 @@ pub(super) struct Announcer {
 
 impl Announcer {
     pub(super) fn new() -> anyhow::Result<Announcer> {
-        let signal = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
-            .context("cannot create an eventfd")?;
         Ok(Announcer {
             addresses: BTreeMap::new(),
             gateways: BTreeMap::new(),
             has_changed: false,
             cluster: None,
             thread: None,
-            signal: Arc::new(signal),
+            signal: Signal::new().context("cannot create an eventfd")?,
             results: Results::default(),
             has_new_results: false,
             is_cleared: false,
@@ -112,7 +109,7 @@ impl Announcer {
         }
         self.is_cleared = false;
         if self.thread.is_none() {
-            match ElectionThread::start(
+            match elections::start(
                 RateLimit::new(world.services.settings().arp_rate_limit),
                 self.signal.clone(),
             ) {
@@ -134,7 +131,7 @@ impl Announcer {
             self.cluster = Some(inputs.cluster.clone());
             thread.send(inputs);
         }
-        if self.signal.read().is_ok() {
+        if self.signal.take() {
             self.results = thread.results();
             self.has_new_results = true;
         }

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::ops::ControlFlow;
+use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::sys::eventfd::EventFd;
 use tartan_decide::query::LinkAddress;
 use tartan_kernel::{AddressProxy, Heard, KernelError, NeighborSockets};
 use tartan_model::{Family, IfName, NodeId};
 use tartan_services::election::{Beacon, Cluster, Election, Message, Outcome, RateLimit, TICK};
+use tartan_threads::{Mailbox, Signal, Worker};
 use tracing::info;
 
 use crate::reply::error_chain;
@@ -31,60 +31,18 @@ pub(super) struct Results {
     pub(super) failures: Vec<String>,
 }
 
-#[derive(Default)]
-struct Shared {
-    /// New inputs, which the thread takes.
-    inputs: Option<Inputs>,
-    results: Results,
-    must_stop: bool,
-}
-
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The thread ends when this is dropped, and leaves the kernel's entries in place.
-pub(super) struct ElectionThread {
-    shared: Arc<Mutex<Shared>>,
-    handle: Option<JoinHandle<()>>,
-}
-
-impl ElectionThread {
-    /// Starts the thread, which writes to `signal` when its results change.
-    pub(super) fn start(limit: RateLimit, signal: Arc<EventFd>) -> anyhow::Result<ElectionThread> {
-        let elections = Elections {
-            proxy: AddressProxy::open()?,
-            links: BTreeMap::new(),
-            limit,
-            held: BTreeSet::new(),
-            failures: Vec::new(),
-            start: Instant::now(),
-            refresh_at: Duration::ZERO,
-        };
-        let shared: Arc<Mutex<Shared>> = Arc::default();
-        let for_thread = shared.clone();
-        let handle = thread::Builder::new()
-            .name("announcer".into())
-            .spawn(move || elections.run(&for_thread, &signal))?;
-        Ok(ElectionThread { shared, handle: Some(handle) })
-    }
-
-    pub(super) fn send(&self, inputs: Inputs) {
-        lock(&self.shared).inputs = Some(inputs);
-    }
-
-    pub(super) fn results(&self) -> Results {
-        lock(&self.shared).results.clone()
-    }
-}
-
-impl Drop for ElectionThread {
-    fn drop(&mut self) {
-        lock(&self.shared).must_stop = true;
-        if let Some(handle) = self.handle.take() {
-            handle.join().ok();
-        }
-    }
+/// Starts the thread, which raises `signal` when its results change. When it ends, it leaves the kernel's entries in place.
+pub(super) fn start(limit: RateLimit, signal: Signal) -> anyhow::Result<Worker<Inputs, Results>> {
+    let elections = Elections {
+        proxy: AddressProxy::open()?,
+        links: BTreeMap::new(),
+        limit,
+        held: BTreeSet::new(),
+        failures: Vec::new(),
+        start: Instant::now(),
+        refresh_at: Duration::ZERO,
+    };
+    Ok(Worker::start("announcer", Results::default(), signal, move |mailbox| elections.run(mailbox))?)
 }
 
 /// The state of the thread.
@@ -101,25 +59,17 @@ struct Elections {
 }
 
 impl Elections {
-    fn run(mut self, shared: &Mutex<Shared>, signal: &EventFd) {
+    fn run(mut self, mailbox: &Mailbox<Inputs, Results>) {
         let mut inputs = None;
         loop {
             let now = self.start.elapsed();
             let outcomes = self.links.values().flat_map(|link| link.election.outcomes(now)).collect();
             let results = Results { outcomes, failures: self.failures.clone() };
-            let mut shared = lock(shared);
-            if shared.must_stop {
-                return;
-            }
-            if shared.results != results {
-                shared.results = results;
-                signal.write(1).ok();
-            }
-            if shared.inputs.is_some() {
-                inputs = shared.inputs.take();
+            let ControlFlow::Continue(new_inputs) = mailbox.exchange(results) else { return };
+            if new_inputs.is_some() {
+                inputs = new_inputs;
                 self.refresh_at = now;
             }
-            drop(shared);
             let Some(inputs) = &inputs else {
                 thread::sleep(TICK / 10);
                 continue;

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 use tartan_http::{Handler, Reply, Serving};
@@ -48,10 +49,6 @@ pub(super) struct HealthPorts {
     check_at: Option<Instant>,
 }
 
-fn lock(facts: &Mutex<Facts>) -> MutexGuard<'_, Facts> {
-    facts.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl HealthPorts {
     pub(super) fn new(node_port_ranges: Option<Vec<Cidr>>, now: Instant) -> HealthPorts {
         let facts =
@@ -89,7 +86,7 @@ impl HealthPorts {
     }
 
     pub(super) fn note(&mut self, name: &ObjectName, checks: Vec<(Listener, usize)>) {
-        let services = &mut lock(&self.facts).services;
+        let services = &mut self.facts.lock().services;
         let removed = services.extract_if(.., |_, (other, _)| other == name).count();
         if removed > 0 || !checks.is_empty() {
             self.has_changed = true;
@@ -100,7 +97,7 @@ impl HealthPorts {
     }
 
     pub(super) fn settle(&mut self, is_active: bool, is_current: bool, is_draining: bool, now: Instant) {
-        let mut facts = lock(&self.facts);
+        let mut facts = self.facts.lock();
         if is_current {
             facts.current_at = now;
         }
@@ -170,7 +167,7 @@ impl Handler for Port {
     }
 
     fn handle(&self, path: &str, _: &str) -> Reply {
-        let facts = lock(&self.facts);
+        let facts = self.facts.lock();
         let age = facts.current_at.elapsed();
         let is_live = age < MAX_AGE;
         if let Some((service, endpoints)) = facts.services.get(&self.listener) {

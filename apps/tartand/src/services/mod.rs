@@ -66,14 +66,14 @@ impl Services {
         busy_ports_file: Option<PathBuf>,
         now: Instant,
     ) -> anyhow::Result<Services> {
-        let is_loaded = kernel.real().is_some_and(Kernel::has_services_table);
+        let is_loaded = kernel.real().is_some_and(tartan_kernel::has_services_table);
         state.apply(Update::Services(ServiceUpdate::Loaded(is_loaded)));
         let mut former_frontends = Vec::new();
         if let Some(kernel) = kernel.real() {
-            let mut uncontested = kernel.floating_egress_addresses();
+            let mut uncontested = tartan_kernel::floating_egress_addresses(kernel);
             if is_loaded {
-                former_frontends = kernel.service_frontends();
-                uncontested.extend(kernel.owned_service_addresses());
+                former_frontends = tartan_kernel::service_frontends(kernel);
+                uncontested.extend(tartan_kernel::owned_service_addresses(kernel));
             }
             state.apply(Update::Services(ServiceUpdate::Uncontested(uncontested)));
         }
@@ -148,7 +148,8 @@ impl Services {
         if !state.world().local.in_sync() || sync.kernel().real().is_none() {
             return;
         }
-        self.table_failure = sync.kernel().real().and_then(|kernel| kernel.services_table_failure());
+        self.table_failure =
+            sync.kernel().real().and_then(|kernel| tartan_kernel::services_table_failure(kernel));
         let is_active =
             state.world().services.table().is_some() && !sync.is_cleared() && self.table_failure.is_none();
         let is_loaded = is_active && (state.world().services.is_loaded() || sync.view().has_table(TABLE));
@@ -217,7 +218,7 @@ impl Services {
             return;
         }
         let start = Instant::now();
-        let outcome = kernel.retain_affinities(&valid);
+        let outcome = tartan_kernel::retain_affinities(kernel, &valid);
         if let Err(error) = &outcome {
             warn!("cannot remove the session affinities of former endpoints: {error}");
         }
@@ -271,7 +272,6 @@ impl Monitored for Services {
         out.add_each(Code::ServiceHostSetupFailed, self.sysctls.failures());
         out.add_each(Code::ServiceHostSetupFailed, self.stale_flows.failure());
         self.announcer.conditions(context.world, out);
-        out.add_each(Code::NodesLackServices, query::ignored_annotations(context.world));
         let unannounced = query::unannounced_addresses(context.world);
         out.add_each(Code::LoadBalancerNotAnswered, unannounced.into_iter().map(|(_, message)| message));
     }

@@ -4,19 +4,16 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
-use std::thread;
 use std::time::Instant;
 
 use anyhow::Context;
 use nix::ifaddrs::getifaddrs;
-use nix::sys::eventfd::{EfdFlags, EventFd};
 use tartan_dataplane::services::{Balancer, Frontend};
 use tartan_decide::World;
 use tartan_kernel::{Flow, Kernel, forget_flows};
 use tartan_model::{Node, ObjectName, Protocol};
 use tartan_services::stale_flows::{FlowCleanup, NodeAddresses, Pass, TrackedFlow};
+use tartan_threads::Job;
 
 use crate::poll::PollSet;
 use crate::reply::error_chain;
@@ -26,20 +23,19 @@ type Outcome = Result<BTreeSet<IpAddr>, String>;
 
 pub(super) struct StaleFlows {
     cleanup: FlowCleanup,
-    running: Option<Receiver<Outcome>>,
-    /// The thread signals this after sending its result.
-    finished: Arc<EventFd>,
+    job: Job<Outcome>,
 }
 
 impl StaleFlows {
     pub(super) fn new(now: Instant) -> anyhow::Result<StaleFlows> {
-        let finished = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
-            .context("cannot create an eventfd")?;
-        Ok(StaleFlows { cleanup: FlowCleanup::new(now), running: None, finished: Arc::new(finished) })
+        Ok(StaleFlows {
+            cleanup: FlowCleanup::new(now),
+            job: Job::new().context("cannot create an eventfd")?,
+        })
     }
 
     pub(super) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
-        polls.tick_on(self.finished.as_fd());
+        polls.tick_on(self.job.as_fd());
         polls.tick_at(self.cleanup.deadline());
     }
 
@@ -57,14 +53,10 @@ impl StaleFlows {
     }
 
     pub(super) fn settle(&mut self, kernel: &mut Kernel, world: &World, now: Instant) {
-        if let Some(receiver) = &self.running
-            && self.finished.read().is_ok()
-        {
-            let outcome = receiver.try_recv().unwrap_or_else(|error| Err(error.to_string()));
+        if let Some(outcome) = self.job.take() {
             if let Ok(servers) = &outcome {
                 kernel.invalidate_flows(servers);
             }
-            self.running = None;
             self.cleanup.end(outcome.err(), now);
         }
         let Some(pass) = self.cleanup.begin(now) else { return };
@@ -72,16 +64,8 @@ impl StaleFlows {
         if pass.has_node_ports() {
             peers.extend(world.peers.iter().flat_map(Node::all_addresses));
         }
-        let finished = self.finished.clone();
-        let (sender, receiver) = channel();
-        let run = move || {
-            // The send and the write fail only if the agent is stopping.
-            sender.send(delete(&pass, peers)).ok();
-            finished.write(1).ok();
-        };
-        match thread::Builder::new().name("service-flows".into()).spawn(run) {
-            Ok(_) => self.running = Some(receiver),
-            Err(error) => self.cleanup.end(Some(error.to_string()), now),
+        if let Err(error) = self.job.start("service-flows", move || delete(&pass, peers)) {
+            self.cleanup.end(Some(error.to_string()), now);
         }
     }
 }

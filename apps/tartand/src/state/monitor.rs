@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_decide::{Condition, PoolBlocks, World, query};
-use tartan_model::{Cidr, Code, CutTraffic, Endpoint, NetworkName, PodName, Severity};
+use tartan_model::{Cidr, Code, CutTraffic, Endpoint, Names, NetworkName, OLDEST_PEER, PodName, Severity};
 
 use crate::monitor::{Conditions, Context, Monitored, Report, Samples, pod_names};
 use crate::state::NodeState;
@@ -122,28 +122,13 @@ fn other_default_route(cx: &Context<'_>) -> Option<String> {
 }
 
 fn network_warnings(world: &World, out: &mut Conditions) {
-    for network in world.networks.iter().filter(|network| network.policy && network.egress_to_node.is_none())
-    {
+    let outdated =
+        Names::of(world.peers.iter().filter(|peer| peer.knows < OLDEST_PEER).map(|peer| &peer.name));
+    if outdated.count() > 0 {
         let message = format!(
-            "network {}: egress policies do not apply to traffic from pods to their own node; set \
-             spec.egressToNode to `policy`, or to `allow` if that is intended",
-            network.name
+            "{outdated}: the installed release is too old to work with this one, and may ignore policies and settings; upgrade it"
         );
-        out.add(Code::EgressToNodeNotJudged, message);
-    }
-    if let Some(policies) = query::policies_without_types(world) {
-        let message = format!(
-            "these policies have no types, so Calico would isolate both ingress and egress, but Tartan isolates only one: \
-             {policies}; add types, or set spec.missingPolicyTypes of every network to `both` or `fromRules`"
-        );
-        out.add(Code::PolicyTypesMissing, message);
-    }
-    if let Some((nodes, policies)) = query::nodes_ignoring_missing_types(world) {
-        let message = format!(
-            "{nodes}: the installed release ignores spec.missingPolicyTypes, so these policies isolate only one \
-             direction there: {policies}; add types, or upgrade it"
-        );
-        out.add(Code::PolicyTypesMissing, message);
+        out.push(Report::new(Code::NodesLackKinds, message).counting(outdated.count()));
     }
     for (pool, nodes) in query::pools_shared_with_calico(world) {
         let message = format!(

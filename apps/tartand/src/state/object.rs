@@ -76,17 +76,17 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_current_once_its_separately_stored_settings_arrive() {
+    fn a_network_is_current_once_its_settings_arrive() {
         let text = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
                     spec: {preset: calico}}";
         let Object::ClusterNetwork(mut network) = parse("n.yaml", text).unwrap().remove(0) else { panic!() };
         let mut world = world();
         world.apply(Update::from_object(Object::ClusterNetwork(network.clone())).unwrap()).unwrap();
         assert!(is_current(&world, &Object::ClusterNetwork(network.clone())));
-        network.spec.egress_to_node = Some(EgressToNode::Policy);
+        network.spec.egress_to_node = Some(EgressToNode::Allow);
         let object = Object::ClusterNetwork(network.clone());
         assert!(!is_current(&world, &object));
-        world.apply(Update::EgressToNode(network.metadata.name, Some(EgressToNode::Policy))).unwrap();
+        world.apply(Update::from_object(object.clone()).unwrap()).unwrap();
         assert!(is_current(&world, &object));
         let pool = parse("c.yaml", CALICO).unwrap().into_iter().find(|it| it.kind() == ObjectKind::IpPool);
         world.apply(Update::from_object(pool.unwrap()).unwrap()).unwrap();

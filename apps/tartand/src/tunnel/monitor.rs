@@ -83,7 +83,15 @@ fn sleeve_failures(world: &World, status: &TunnelStatus, out: &mut Conditions) {
         add(Code::SleeveNotRunning, format!("the sleeve (userspace tunnel) is down: {cause}"));
     }
     if let Some(cause) = &status.password_failure {
-        add(Code::PasswordFileUnusable, format!("{cause}{}", if has_password { "" } else { effect }));
+        let mut message = cause.clone();
+        if !has_password {
+            message += effect;
+            if world.networks.iter().all(|network| network.authentication.is_none()) {
+                message +=
+                    "; outside a mesh, `authentication: nodeKeys` in the ClusterNetwork needs no password";
+            }
+        }
+        add(Code::PasswordFileUnusable, message);
     }
     if let Some(cause) = &status.key_failure {
         add(Code::NodeKeyUnusable, format!("{cause}{effect}"));

@@ -1,10 +1,11 @@
 //! The tunnel thread, which coordinates the data path, the handshakes and the password file.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use tartan_decide::SleeveSetup;
 use tartan_model::NodeId;
 use tracing::error;
@@ -70,7 +71,7 @@ impl TunnelBackend for TunnelThread {
     }
 
     fn counters(&self) -> TunnelCounters {
-        self.counters.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.counters.lock().clone()
     }
 
     fn test_passwords(&self, reply: Reply<PasswordTrial>) {

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tartan_api::rpc::FailureCode;
 use tartan_decide::{SleevePeer, SleeveSetup};
 use tartan_handshake::{ClusterId, Config, Identity, Moment, PasswordFile, PasswordKeys};
@@ -371,7 +372,7 @@ impl Worker {
             handshakes: keeper.counters(),
             drops: self.tunnel.as_ref().map(Tunnel::drops).unwrap_or_default(),
         };
-        *self.counters.lock().unwrap_or_else(PoisonError::into_inner) = counters;
+        *self.counters.lock() = counters;
         if keeper.setup().encryption == Encryption::Off {
             return;
         }

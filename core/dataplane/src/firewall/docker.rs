@@ -28,35 +28,6 @@ pub fn is_docker_bridge(name: &[u8]) -> bool {
     }
 }
 
-/// Returns the rules that can drop packets, and that pod traffic skips because Tartan's rule in `DOCKER-USER` precedes them.
-pub fn bypassed_rules(chains: &[ForeignChain]) -> Vec<RulePlace> {
-    let index = ChainIndex::new(chains);
-    let mut found = Vec::new();
-    for chain in chains.iter().filter(|chain| chain.name == DOCKER_USER) {
-        for (position, rule) in chain.rules.iter().enumerate().skip_while(|(_, rule)| !rule.accepts_pods()) {
-            if rule.tests.is_empty() && rule.verdict == Some(Verdict::Return) {
-                break;
-            }
-            if can_drop(&index, chain, rule) {
-                found.push(chain.place(Some(position)));
-            }
-        }
-        if chain.rules.iter().any(ForeignRule::accepts_pods)
-            && let Some(forward) = index.sibling(chain, "FORWARD")
-        {
-            // Rules after Docker's own do not apply to Docker's published ports either.
-            let end = forward.rules.iter().rposition(|rule| rule.target().is_some_and(is_docker_chain));
-            let rules = forward.rules.iter().enumerate().take(end.unwrap_or(0));
-            for (position, rule) in rules.skip_while(|(_, rule)| rule.target() != Some(DOCKER_USER)) {
-                if can_drop(&index, forward, rule) {
-                    found.push(forward.place(Some(position)));
-                }
-            }
-        }
-    }
-    found
-}
-
 /// Returns the rules that can drop packets, but name one of Docker's bridges or `subnets`, and have no counterpart for `pools`.
 pub fn docker_only_rules(chains: &[ForeignChain], subnets: &[Cidr], pools: &[Cidr]) -> Vec<RulePlace> {
     let index = ChainIndex::new(chains);

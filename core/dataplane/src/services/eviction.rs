@@ -13,7 +13,6 @@ use crate::nftables::{
 };
 use crate::reserved::priority;
 
-/// The name has the form of a feature's table, so that an older agent deletes the tables after a downgrade.
 pub const TABLE_NAME: &str = "tartan.eviction";
 /// The target hardware address of an eviction by ARP.
 pub const ARP_MARKER: [u8; 6] = *b"\x02evict";

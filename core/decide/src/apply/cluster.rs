@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tartan_model::{Cidr, KNOWN_KINDS, Mac, NetworkName, NoUplink, Node, NodeId, Path, RouterLink, Uplink};
+use tartan_model::{Cidr, Mac, NetworkName, NoUplink, Node, NodeId, Path, RouterLink, Uplink};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
@@ -56,7 +56,7 @@ pub(super) fn set_path_state(world: &mut World, peer: NodeId, path: Path, state:
     }
     match path {
         // Without the record, a restarted agent would use the broken path until its own probes detect the fault.
-        // Partial loss is not recorded, because older releases could not read it.
+        // Partial loss is not recorded.
         Path::Direct | Path::Vxlan | Path::WireGuard => {
             effects.records.push(Record::PathFault(
                 peer,
@@ -96,9 +96,6 @@ pub(super) fn set_node(world: &mut World, id: NodeId, new: Option<Node>) -> Effe
     world.policy.invalidate_addresses();
     for node in old.iter().chain(&new) {
         world.policy.invalidate_hosts(node.name.as_str());
-        if node.knows < KNOWN_KINDS {
-            world.policy.invalidate_warnings();
-        }
         scopes.extend(world.peers.sharing_key(node).map(Scope::Peer));
         for address in &node.public_addresses {
             scopes.extend(world.peers.sharing_address(*address, id).map(Scope::Peer));
@@ -130,10 +127,6 @@ fn update_segment(world: &mut World, id: NodeId, old: Option<&Node>, new: Option
         scopes.extend(pods::update_claimants(world, &BTreeSet::from([Mac::of_node(&id)]), &BTreeSet::new()));
         // The condition about a duplicate address names the other node.
         scopes.extend(segment::duplicates_on(world, &id));
-    }
-    if old.into_iter().chain(new).any(|node| node.knows < KNOWN_KINDS) {
-        let segments = world.networks.iter().filter(|network| network.is_segment());
-        scopes.extend(segments.map(|network| Scope::Network(network.name.clone())));
     }
     if old.map(|node| &node.unreachable) != new.map(|node| &node.unreachable) {
         scopes.extend(relayed_peers(world));

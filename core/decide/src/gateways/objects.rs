@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_dataplane::services::stable_hash;
-use tartan_model::{Cidr, Family, Feature, InterfaceAddress, Name, Names, Node, NodeId};
+use tartan_model::{Cidr, Family, InterfaceAddress, Name, Names, Node, NodeId};
 use tartan_objects::calico::IpPool;
 use tartan_objects::egress::{EgressGateway, EgressGatewaySpec};
 
@@ -53,20 +53,20 @@ impl Gateway {
 pub(super) struct Catalog {
     pub(super) gateways: Vec<Gateway>,
     pub(super) pools: Vec<Cidr>,
-    /// The nodes whose agents ignore the objects.
-    pub(super) older_nodes: Option<Names>,
+    /// The nodes that still run flannel or Calico, and so ignore the objects.
+    pub(super) unmigrated_nodes: Option<Names>,
 }
 
 impl Catalog {
     pub(super) fn new(world: &World) -> Catalog {
         let Some(own) = world.local.node() else { return Catalog::default() };
         let mut able = Vec::new();
-        let mut older = Vec::new();
+        let mut unmigrated = Vec::new();
         for node in world.peers.iter().chain([&own]) {
-            if node.supports(Feature::EgressGateways) && !node.is_unmigrated() {
-                able.push((node, world.objects.node_labels(node)));
+            if node.is_unmigrated() {
+                unmigrated.push(&node.name);
             } else {
-                older.push(&node.name);
+                able.push((node, world.objects.node_labels(node)));
             }
         }
         let objects: Vec<&EgressGateway> = world.objects.all().collect();
@@ -80,7 +80,7 @@ impl Catalog {
         Catalog {
             gateways,
             pools: egress_rules(world).unwrap_or_default().pods,
-            older_nodes: if older.is_empty() { None } else { Some(Names::of(older)) },
+            unmigrated_nodes: if unmigrated.is_empty() { None } else { Some(Names::of(unmigrated)) },
         }
     }
 }

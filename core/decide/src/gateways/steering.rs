@@ -212,8 +212,8 @@ impl<'a> Builder<'a> {
             );
             conditions.push(Condition::GatewayWarning { gateway: gateway.name.clone(), reason });
         }
-        if let Some(nodes) = gateways.catalog.older_nodes.clone() {
-            conditions.push(Condition::LackingKinds { nodes, kinds: Names::of(["EgressGateway"]) });
+        if let Some(nodes) = gateways.catalog.unmigrated_nodes.clone() {
+            conditions.push(Condition::GatewaysIgnored { nodes });
         }
     }
 }

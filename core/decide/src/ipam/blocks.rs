@@ -314,7 +314,7 @@ pub(crate) fn returns(
     held.filter(|held| !world.ipam.returning().contains(held)).collect()
 }
 
-/// Returns true if other nodes use addresses of a block. It then keeps its owner, because an older agent cannot claim it.
+/// Returns true if other nodes use addresses of a block. It then keeps its owner.
 fn has_borrowers(world: &World, network: &NetworkName, block: &Cidr) -> bool {
     world.ipam.withheld(network, block).next().is_some()
 }

@@ -9,8 +9,8 @@ use tartan_model::{AddressLoans, Attachment, Cidr, Family, LoanPurpose, LoanRequ
 use tartan_objects::network::Network;
 
 use crate::ipam::blocks::{self, NoFreeBlock};
+use crate::ipam::fixed;
 use crate::ipam::request::{self, Candidates};
-use crate::ipam::{fixed, older_agents};
 use crate::maps::put;
 use crate::{Scope, World};
 
@@ -27,7 +27,13 @@ fn may_borrow(world: &World, network: &Network) -> bool {
     world.ipam.loans.is_enabled()
         && has_host_routes(network)
         && !is_strict(world, network)
-        && !older_agents::confuse_pods_with_hosts(world)
+        && !has_hosts_beside_unmigrated_nodes(world)
+}
+
+/// Returns true if HostEndpoints exist while a node that has not migrated knows no loans.
+fn has_hosts_beside_unmigrated_nodes(world: &World) -> bool {
+    !world.policy.hosts().all().is_empty()
+        && world.peers.iter().any(|peer| peer.is_unmigrated() && peer.loans.is_none())
 }
 
 fn is_strict(world: &World, network: &Network) -> bool {
@@ -43,8 +49,10 @@ pub(crate) fn obstacle(world: &World, network: &Network, address: IpAddr) -> Opt
         "its IPPool is disabled"
     } else if is_strict(world, network) {
         "the IPAMConfiguration has strictAffinity"
-    } else if !world.ipam.loans.is_lender(&owner) || !may_borrow(world, network) {
-        "borrowing needs an upgrade of the older nodes"
+    } else if !may_borrow(world, network) {
+        "HostEndpoints exist, and some nodes have not migrated"
+    } else if !world.ipam.loans.is_lender(&owner) {
+        "that node does not lend addresses"
     } else {
         return None;
     };

@@ -5,8 +5,6 @@
 
 use std::net::IpAddr;
 
-use tartan_model::Feature;
-
 use crate::World;
 
 /// Maximum number of fixed addresses that a node remembers.
@@ -37,5 +35,4 @@ pub(super) fn to_publish(world: &World) -> Vec<IpAddr> {
 /// Returns true if this node may use a fixed address without the consent of its block's owner.
 pub fn keeps_fixed_address(world: &World, address: IpAddr) -> bool {
     world.ipam.loans.own().fixed.contains(&address)
-        && world.peers.iter().all(|node| node.supports(Feature::FixedAddresses))
 }

@@ -15,7 +15,6 @@ use std::net::IpAddr;
 
 use tartan_model::{AddressLoans, Cidr, Family, LoanPurpose, NetworkName, NodeId};
 
-use crate::Condition;
 use crate::maps::{assign, put};
 
 /// A request of this node that no pod has used yet.
@@ -59,8 +58,6 @@ pub(crate) struct Loans {
     is_settled: bool,
     /// True if the previous agent published fixed addresses. They stay published until a list replaces them, even an empty one.
     has_restored_fixed: bool,
-    /// The warnings about borrowed addresses that older agents can misuse.
-    pub(crate) warnings: Vec<Condition>,
 }
 
 impl Loans {

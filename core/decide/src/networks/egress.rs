@@ -26,8 +26,6 @@ pub struct EgressRules {
     pub pods: Vec<Cidr>,
     /// The Service ranges to which nothing is forwarded. They do not overlap.
     pub services: Vec<Cidr>,
-    /// True if some network lacks `dockerUserRules`.
-    pub bypasses_docker_user: bool,
 }
 
 impl EgressRules {
@@ -71,7 +69,6 @@ pub(crate) fn egress_rules(world: &World) -> Option<EgressRules> {
     for own in all.iter().filter(|own| own.network.is_segment()) {
         out.masquerade.extend(own.network.ranges().flat_map(|pool| from_outside(pool, &taken)));
     }
-    out.bypasses_docker_user = all.iter().any(|own| !own.network.docker_user_rules);
     out.pods = Cidr::aggregate(taken);
     Some(out)
 }

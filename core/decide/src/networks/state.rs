@@ -8,24 +8,19 @@ use tartan_model::{Authentication, Cidr, Encryption, IfName, InterfaceAddress, N
 use tartan_objects::calico::{
     GLOBAL, IpReservation, IpamConfiguration, IpamConfigurationSpec, ReservedRange,
 };
-use tartan_objects::network::{Bgp, EgressToNode, ExtendedSettings, MissingPolicyTypes, Network};
+use tartan_objects::network::{Bgp, Network};
 
 use crate::maps::put;
 use crate::networks::conflict::{conflict_between, internal_conflict, underlay_conflict};
 use crate::networks::pools::{IpPools, UsedPools, first_with_bgp, with_pod_cidrs};
 use crate::{Allocations, Conflict, LocalNode, MAX_POOLS, Objects, Record, Refused};
 
-/// The pod networks. Getters return the effective networks: ClusterNetworks merged with IPPools, with their separately
-/// stored settings, and with this node's `podCIDRs`.
+/// The pod networks. Getters return the effective networks: ClusterNetworks merged with IPPools and with this node's `podCIDRs`.
 #[derive(Debug, Clone, Default)]
 pub struct Networks {
     effective: BTreeMap<NetworkName, Network>,
     /// The ClusterNetworks before merging.
     written: BTreeMap<NetworkName, Network>,
-    /// `spec.egressToNode`, for stores that keep it under a separate key.
-    egress_to_node: BTreeMap<NetworkName, EgressToNode>,
-    /// Path and encryption settings, for stores that keep them under a separate key.
-    transports: BTreeMap<NetworkName, ExtendedSettings>,
     /// The number in the name of each network's bridge. It is assigned once and never changes.
     bridges: BTreeMap<NetworkName, u32>,
     /// The ranges of all IPReservations, merged so that they do not overlap.
@@ -149,16 +144,6 @@ impl Networks {
         self.iter().any(|network| network.service_mesh)
     }
 
-    /// Returns the directions of stored Calico policies without `types`. All networks share the policies, so a new network
-    /// must not change their meaning for an existing one.
-    pub fn missing_policy_types(&self) -> MissingPolicyTypes {
-        if self.iter().all(|network| network.missing_policy_types == Some(MissingPolicyTypes::Both)) {
-            MissingPolicyTypes::Both
-        } else {
-            MissingPolicyTypes::FromRules
-        }
-    }
-
     /// Returns true for the one network to which IPPools, IPReservations and the IPAMConfiguration apply.
     pub(crate) fn has_ip_pools(&self, name: &NetworkName) -> bool {
         first_with_bgp(&self.effective) == Some(name)
@@ -201,12 +186,6 @@ impl Networks {
         let (pools, labels) = (UsedPools::of(pools, &written, local, ipam), local.labels(objects));
         let owner = first_with_bgp(&written).cloned();
         let compose = |(name, network): (NetworkName, Network)| {
-            let egress_to_node = self.egress_to_node.get(&name).copied().or(network.egress_to_node);
-            let network = Network { egress_to_node, ..network };
-            let network = match self.transports.get(&name) {
-                Some(transport) => transport.complete(network),
-                None => network,
-            };
             let is_owner = owner.as_ref() == Some(&name);
             let network = if is_owner { pools.apply_to(network, &labels) } else { network };
             (name, with_pod_cidrs(network, local.pod_cidrs()))
@@ -230,14 +209,6 @@ impl Networks {
 
     pub(crate) fn set_written(&mut self, name: NetworkName, network: Option<Network>) {
         put(&mut self.written, name, network);
-    }
-
-    pub(crate) fn set_egress_to_node(&mut self, name: NetworkName, setting: Option<EgressToNode>) {
-        put(&mut self.egress_to_node, name, setting);
-    }
-
-    pub(crate) fn set_transport(&mut self, name: NetworkName, transport: Option<ExtendedSettings>) {
-        put(&mut self.transports, name, transport);
     }
 
     /// Reads the IPReservations and the IPAMConfiguration again.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use tartan_dataplane::reserved::metric;
 use tartan_dataplane::{Route, Row};
-use tartan_model::{Cidr, Encryption, Family, Feature, IfName, Mac, Mtu, Node, Path};
+use tartan_model::{Cidr, Encryption, Family, IfName, Mac, Mtu, Node, Path};
 use tartan_objects::network::{Network, NodeSourceAddress};
 use tartan_paths::{Carrier, Reason, SelectedPath};
 
@@ -55,7 +55,8 @@ impl PathKind for Direct {
 
 /// Returns the address from which a node connects to a network's pods on the path `direct`, if that is its underlay address.
 pub(crate) fn uplink_source(network: &Network, node: &Node, family: Family) -> Option<IpAddr> {
-    let is_set =
-        network.node_source_address == NodeSourceAddress::Uplink && node.supports(Feature::NodeSourceAddress);
-    node.address(family).filter(|_| is_set)
+    match network.node_source_address {
+        NodeSourceAddress::Uplink => node.address(family),
+        NodeSourceAddress::Block => None,
+    }
 }

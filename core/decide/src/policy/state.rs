@@ -42,8 +42,6 @@ pub struct PolicyState {
     are_warnings_stale: bool,
     /// The nodes' labels or addresses may have changed, or whether a rule selects nodes.
     are_nodes_stale: bool,
-    /// The result of [`warnings::needs_protections`] when the warnings were computed.
-    needed_protections: bool,
     /// The kernel marks each accepted connection with this counter, and evaluates the connection again when the counter
     /// changes.
     epoch: u64,
@@ -67,7 +65,6 @@ impl PolicyState {
             warnings: Vec::new(),
             are_warnings_stale: false,
             are_nodes_stale: false,
-            needed_protections: false,
             epoch: 0,
             needs_new_epoch: false,
             was_idle: true,
@@ -218,10 +215,6 @@ impl PolicyState {
         self.needs_new_epoch = true;
     }
 
-    pub(crate) fn invalidate_warnings(&mut self) {
-        self.are_warnings_stale = true;
-    }
-
     /// Marks a node's host endpoints and failsafe rules for recomputation at the end of this batch.
     pub(crate) fn invalidate_hosts(&mut self, node: &str) {
         self.are_nodes_stale = true;
@@ -293,7 +286,6 @@ impl PolicyState {
 
     /// Passes every interface to the compiler, after a network has changed.
     pub(crate) fn update_all(&mut self, inputs: PolicyInputs<'_>) -> BTreeSet<Scope> {
-        self.rulebook.set_missing_types(inputs.networks.missing_policy_types());
         let segments = inputs.networks.iter().filter(|network| network.is_segment());
         self.rulebook.set_segment(segments.flat_map(Network::ranges).collect());
         let enforcing = inputs.networks.iter().filter(|network| network.policy);
@@ -488,9 +480,7 @@ impl PolicyState {
 
     /// Recomputes the warnings if they may be outdated. Returns true if they changed.
     fn refresh_warnings(&mut self, inputs: PolicyInputs<'_>) -> bool {
-        // A change to a network does not invalidate the warnings, so its effect on them is checked here.
-        let needs_changed = assign(&mut self.needed_protections, warnings::needs_protections(inputs));
-        if !std::mem::take(&mut self.are_warnings_stale) && !needs_changed {
+        if !std::mem::take(&mut self.are_warnings_stale) {
             return false;
         }
         let current = warnings::compute(self, inputs);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use tartan_dataplane::services::stable_hash;
-use tartan_model::{Family, Feature, IfName, Names, Node, ObjectName};
+use tartan_model::{Family, IfName, Names, Node, ObjectName};
 use tartan_services::election::Ballot;
 use tartan_services::{Endpoint, Readiness, Service, targets};
 
@@ -78,7 +78,7 @@ fn revision(world: &World, service: &Service, family: Family) -> u32 {
 }
 
 fn is_eligible(world: &World, node: &Node, address: IpAddr) -> bool {
-    node.supports(Feature::Services) && !is_excluded(world, node) && is_selected(world, node, address)
+    !node.is_unmigrated() && !is_excluded(world, node) && is_selected(world, node, address)
 }
 
 /// Returns the nodes that accept traffic from outside for one address of a Service.
@@ -146,9 +146,6 @@ fn why_unannounced(world: &World, service: &Service, address: IpAddr, has_router
             ));
         }
         None if node_addresses().any(|it| it.network().contains(address)) => return None,
-        None if settings.infrastructure.is_in_subnet(address) => {
-            "because the address is not in the uplink's subnet; set announceOnAllInterfaces: true in the ClusterNetwork"
-        }
         None => {
             "because it has no interface in that subnet and no BGP router; add a BGPPeer, use an IPPool in the nodes' subnet, \
              or name the interface or the nodes (docs/guides/load-balancers.md#interfaces-and-nodes)"
@@ -157,24 +154,22 @@ fn why_unannounced(world: &World, service: &Service, address: IpAddr, has_router
     Some(cause.into())
 }
 
-/// Returns a warning if Services or IPPools have annotations that some nodes' agents ignore.
-pub fn ignored_annotations(world: &World) -> Option<String> {
-    let proxy = world.services.proxy();
-    let pools = &proxy.settings().pools;
-    let older = world
-        .peers
-        .iter()
-        .filter(|node| !node.supports(Feature::ExtendedLoadBalancers) && !node.is_unmigrated());
-    let older = Names::of(older.map(|node| &node.name));
-    if pools.is_empty() || older.count() == 0 {
-        return None;
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tartan_model::{KNOWN_KINDS, NodeId, PreviousDaemon};
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_has_not_migrated_announces_no_address() {
+        let world = World::new(NodeId::from_bytes([1; 16]), "n1".parse().unwrap());
+        let calico =
+            PreviousDaemon::Calico.peer_id("66:00:00:00:00:02".parse().unwrap(), Family::Ipv4).unwrap();
+        for (id, expected) in [(NodeId::from_bytes([2; 16]), true), (calico, false)] {
+            let node = json!({"id": id, "name": "n2", "addresses": [], "mtu": 1500, "knows": KNOWN_KINDS});
+            let node: Node = serde_json::from_value(node).unwrap();
+            assert_eq!(is_eligible(&world, &node, "192.0.2.1".parse().unwrap()), expected);
+        }
     }
-    let is_used = pools.iter().any(|pool| pool.interfaces.is_some() || pool.nodes.is_some())
-        || proxy.catalog().services().any(Service::has_metallb_annotation);
-    is_used.then(|| {
-        format!(
-            "the agents of {older} ignore MetalLB's annotations and the annotations of IPPools, so they may change or wrongly \
-             announce LoadBalancer addresses; upgrade them"
-        )
-    })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tartan_api::gateways::GatewayRow;
 use tartan_dataplane::services::stable_hash;
-use tartan_model::{Family, Feature, Name, Names, Node, NodeId, PodName};
+use tartan_model::{Family, Name, Names, Node, NodeId, PodName};
 use tartan_objects::egress::EgressGateway;
 use tartan_services::election::{Ballot, Seat, Seats};
 
@@ -251,9 +251,9 @@ pub fn gateways_with_service_addresses(world: &World) -> Vec<Condition> {
     conflicts.map(|(name, reason)| Condition::GatewayWarning { gateway: name.clone(), reason }).collect()
 }
 
-/// Returns true if the agent of another node obeys EgressGateways.
+/// Returns true if another node obeys EgressGateways. A node that still runs flannel or Calico does not.
 fn obeys(world: &World, node: NodeId) -> bool {
-    world.peers.get(&node).is_some_and(|node| node.supports(Feature::EgressGateways))
+    world.peers.get(&node).is_some_and(|node| !node.is_unmigrated())
 }
 
 /// Returns the gateway that applies to each selected pod of the cluster.
@@ -331,7 +331,7 @@ pub fn source_changes(before: &World, after: &World) -> Vec<String> {
         let is_unchanged = before.gateways.all().iter().any(|old| old.name == *name && old.spec == *spec);
         if !is_unchanged && !used.contains(name) {
             lines.push(format!(
-                "EgressGateway {name} applies to no running pod: it selects none, or only those of other gateways and older agents"
+                "EgressGateway {name} applies to no running pod: it selects none, or only those of other gateways and of nodes that have not migrated"
             ));
         }
     }

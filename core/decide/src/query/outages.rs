@@ -197,7 +197,7 @@ impl NetworkChange<'_> {
     /// Returns true if traffic to a peer would be cut or lose its encryption, unless both nodes have a password.
     fn begins_to_need_password(&self, peer: &Node) -> bool {
         let uses_password = |world: &World| {
-            world.networks.authentication() == Authentication::Password || !peer.supports_node_keys()
+            world.networks.authentication() == Authentication::Password || peer.is_unmigrated()
         };
         let (before, after) = (self.before.networks.encryption(), self.after.networks.encryption());
         let loses_node_keys = before.min(after) != Encryption::Off && !uses_password(self.before);
@@ -292,9 +292,7 @@ impl NetworkChange<'_> {
         let outages = [
             outage(
                 "NoPassword",
-                format!(
-                    "may cut traffic to {old}: an older release does not report whether it has a password"
-                ),
+                format!("may cut traffic to {old}: it has not reported whether it has a password"),
                 old.count(),
             ),
             outage(
@@ -387,7 +385,7 @@ fn outage(code: &str, message: String, count: usize) -> ConditionRow {
 }
 
 /// Returns the settings of a network that users notice, each with its value as text.
-fn settings(world: &World, network: &Network) -> [(&'static str, String); 23] {
+fn settings(world: &World, network: &Network) -> [(&'static str, String); 26] {
     let word = |value: &dyn std::fmt::Debug| format!("{value:?}").to_lowercase();
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     [
@@ -418,8 +416,11 @@ fn settings(world: &World, network: &Network) -> [(&'static str, String); 23] {
         ),
         ("lookupGraceSeconds", network.lookup_grace_seconds.to_string()),
         ("lookupRenewal", network.lookup_renewal.to_string()),
-        ("announceOnAllInterfaces", network.announce_on_all_interfaces.to_string()),
-        ("dockerUserRules", network.docker_user_rules.to_string()),
+        ("egressToNode", word(&network.egress_to_node)),
+        ("wireguardFallback", network.wireguard_fallback.to_string()),
+        ("nodeSourceAddress", word(&network.node_source_address)),
+        ("services", network.services.to_string()),
+        ("serviceRanges", list(network.service_ranges.iter().map(ToString::to_string).collect())),
         ("ignorePodCIDRs", network.ignore_pod_cidrs.to_string()),
     ]
 }

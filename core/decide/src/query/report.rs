@@ -78,7 +78,7 @@ pub fn report_peers(
     let rows = world.peers.iter().map(|peer| {
         let ProbeSummary { health, rtt_ms, loss, path_mtu, reason } = probed(peer);
         let row = report_peer(world, own.as_ref(), peer, since(&peer.id));
-        PeerRow { health, reachable: health == PeerHealth::Works, rtt_ms, loss, path_mtu, reason, ..row }
+        PeerRow { health, rtt_ms, loss, path_mtu, reason, ..row }
     });
     sorted(rows.collect(), |row: &PeerRow| row.node.clone())
 }
@@ -121,10 +121,7 @@ fn report_peer(world: &World, own: Option<&Node>, peer: &Node, since: Option<Str
         reason: None,
         via: None,
         since: since.filter(|_| worst.is_some()),
-        rejected_paths: blocked.clone(),
         blocked,
-        encrypted: cipher.is_some(),
-        reachable: false,
         loss: None,
         path_mtu: None,
         blocks: all_blocks_of(world, &peer.id),

@@ -21,12 +21,6 @@ pub enum ExplainError {
         "there is no pod {0}; `tartan endpoints --all` lists them. For a pod with `hostNetwork`, write node:NAME, and for a host outside the cluster, its address"
     )]
     NoPod(PodName),
-    /// The pod is unknown, but it may be on a node whose release does not publish it.
-    #[error(
-        "pod {0} is not known to this node; nodes of older releases publish their pods only with `policy: true`, so \
-         try its address"
-    )]
-    NoLocalPod(PodName),
     #[error("there is no node {0}; `tartan nodes` lists them")]
     NoNode(NodeName),
     #[error("{0} is a DNS name, which only a server can have")]
@@ -100,15 +94,7 @@ pub(crate) fn party_addresses(world: &World, party: &Party) -> Result<Vec<IpAddr
         }
         Party::Pod(pod) => {
             let addresses = addresses_of_pod(world, pod);
-            if !addresses.is_empty() {
-                Ok(addresses)
-            } else if world.networks.iter().all(|network| network.policy)
-                || world.peers.iter().all(|peer| peer.health.is_some())
-            {
-                Err(ExplainError::NoPod(pod.clone()))
-            } else {
-                Err(ExplainError::NoLocalPod(pod.clone()))
-            }
+            if !addresses.is_empty() { Ok(addresses) } else { Err(ExplainError::NoPod(pod.clone())) }
         }
     }
 }

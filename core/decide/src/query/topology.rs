@@ -88,7 +88,7 @@ pub(crate) trait Topology {
             return Some("a node always reaches its own pods");
         }
         (self.policy_to_own_node(client, server) == Some(false))
-            .then_some("a pod reaches its own node, because its network does not set `egressToNode: policy`")
+            .then_some("a pod reaches its own node, because its network has `egressToNode: allow`")
     }
 
     /// Returns whether policies apply to a pod's traffic to its own node, or `None` if `pod` is not a pod on the node

@@ -14,12 +14,9 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
         service: service.clone(),
         reason: reason.clone(),
     };
-    let mut conditions: Vec<Condition> = services.derived.problems.iter().map(unserved).collect();
+    let conditions: Vec<Condition> = services.derived.problems.iter().map(unserved).collect();
     if services.table.is_none() {
         return Decision { conditions, ..Decision::default() };
-    }
-    if let Some(nodes) = &services.shared.older_nodes {
-        conditions.push(Condition::LackingServices { nodes: nodes.clone() });
     }
     let local_pods = world.workloads.interfaces().flat_map(|endpoint| &endpoint.addresses).copied().collect();
     let mut rows = Addresses { local_pods, ..services.shared.addresses.clone() }.rows();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tartan_model::{Cidr, Feature, Names, NetworkName, Node, ObjectName, ServiceRole};
+use tartan_model::{Cidr, NetworkName, Node, ObjectName, ServiceRole};
 use tartan_objects::calico::{IpPool, IpReservation, ReservedRange};
 use tartan_objects::network::Network;
 use tartan_objects::object::PolicyObject;
@@ -62,23 +62,13 @@ pub(super) fn refresh(world: &mut World) -> bool {
         }
     }
     let mut slices = Vec::new();
-    let older = world.peers.iter().filter(|node| !node.supports(Feature::ExtendedServiceLabels));
-    let older = Names::of(older.map(|node| &node.name));
-    let mut used_addresses = BTreeSet::new();
     for service in &mut services {
         let first = service.spec.selector.iter().next();
         let candidates =
             first.and_then(|(key, value)| by_label.get(&(key.as_str(), value.as_str()))).cloned();
         let is_declared = derived.declared_since.contains_key(&service.name);
-        let Selection { members, mut problems } =
+        let Selection { members, problems } =
             Selection::new(service, is_declared, &candidates.unwrap_or_default());
-        let mut is_extended = members.iter().any(|member| member.needs_extended_labels());
-        for address in service.load_balancer_addresses() {
-            is_extended |= !used_addresses.insert(address);
-        }
-        if is_declared && is_extended && older.count() > 0 {
-            problems.push(format!("the agents of {older} do not fully support its labels; upgrade them"));
-        }
         derived.problems.extend(problems.into_iter().map(|problem| (service.name.to_string(), problem)));
         if let Some(first) = members.first() {
             derived.networks.insert(service.name.clone(), first.network.clone());

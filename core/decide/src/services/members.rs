@@ -5,9 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::{
-    Feature, NetworkName, PodName, SERVICE_LABEL, ServiceDeclaration, ServiceRole, ServiceState,
-};
+use tartan_model::{NetworkName, PodName, SERVICE_LABEL, ServiceDeclaration, ServiceRole, ServiceState};
 use tartan_objects::core_v1::NamedPort;
 use tartan_objects::label::Labels;
 use tartan_objects::policy::Ports;
@@ -36,8 +34,7 @@ pub(super) struct Member<'a> {
     is_unhealthy: bool,
 }
 
-/// Returns the members in networks that have Services: first the reachable ones, and among them the oldest. Older agents do
-/// not reveal inherited labels, so their pods are left out.
+/// Returns the members in networks that have Services: first the reachable ones, and among them the oldest.
 pub(super) fn all(world: &World) -> Vec<Member<'_>> {
     let mut all = Vec::new();
     for endpoint in
@@ -66,7 +63,7 @@ pub(super) fn all(world: &World) -> Vec<Member<'_>> {
         member.add_with_role(container.map(|it| it.effective_role()).as_deref(), &mut all);
     }
     for remote in world.workloads.remote_endpoints(&world.networks, &world.ipam) {
-        let Some(node) = world.peers.get(&remote.node).filter(|node| node.supports(Feature::Services)) else {
+        let Some(node) = world.peers.get(&remote.node) else {
             continue;
         };
         let Some(published) = world.workloads.published_at(&remote.node, remote.key) else { continue };
@@ -127,12 +124,6 @@ impl Member<'_> {
 
     pub(super) fn is_same_container(&self, other: &Member<'_>) -> bool {
         (self.node, self.pod) == (other.node, other.pod)
-    }
-
-    /// Returns true if agents without [`Feature::ExtendedServiceLabels`] ignore the member or one of its labels.
-    pub(super) fn needs_extended_labels(&self) -> bool {
-        let is_extended = |it: &ServiceDeclaration| it.keep_client_address.is_some() || it.network.is_some();
-        self.labels.is_none() || self.declaration.as_ref().is_some_and(is_extended)
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use tartan_dataplane::Route;
 use tartan_dataplane::reserved::metric;
 use tartan_dataplane::services::Addresses;
-use tartan_model::{Cidr, Encryption, Family, Feature, IfName, InterfaceAddress, Names, Node, Protocol};
+use tartan_model::{Cidr, Encryption, Family, IfName, InterfaceAddress, Node, Protocol};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
 use tartan_services::{Infrastructure, NodeSettings};
@@ -26,8 +26,6 @@ const DEFAULT_RANGES: [&str; 4] =
 pub(super) struct Shared {
     pub(super) addresses: Addresses,
     pub(super) routes: Vec<Route>,
-    /// The nodes whose agents do not implement Services.
-    pub(super) older_nodes: Option<Names>,
 }
 
 impl Shared {
@@ -143,11 +141,8 @@ pub(super) fn shared(world: &World) -> Shared {
     if translates_for_peers {
         remote_nodes.extend(world.peers.iter().flat_map(Node::all_addresses));
     }
-    let older = world.peers.iter().filter(|node| !node.supports(Feature::Services));
-    let older = Names::of(older.map(|node| &node.name));
     Shared {
         routes: service_ranges.iter().filter_map(|range| route(world, *range)).collect(),
-        older_nodes: if older.count() > 0 { Some(older) } else { None },
         addresses: Addresses {
             pod_ranges,
             local_pods: Vec::new(),

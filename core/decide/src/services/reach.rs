@@ -38,11 +38,7 @@ fn link_for<'a>(world: &'a World, pool: &LoadBalancerPool, addresses: Cidr) -> O
     }
     let uplink = world.local.uplink()?;
     let mut links = vec![(&uplink.name, &uplink.addresses)];
-    if pool.interfaces.is_some()
-        || world.networks.iter().all(|it| !it.services || it.announce_on_all_interfaces)
-    {
-        links.extend(&world.services.host.links);
-    }
+    links.extend(&world.services.host.links);
     links.retain(|(name, _)| pool.interfaces.as_ref().is_none_or(|names| names.contains(name)));
     for (name, own) in &links {
         if let Some(own) = own.iter().find(|own| own.network().overlaps(&addresses)) {

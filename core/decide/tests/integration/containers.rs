@@ -15,10 +15,9 @@ use tartan_decide::{
 };
 use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsLocation,
-    Node, NodeId, Port, Protocol, ProtocolNumber, Runtime, Uplink,
+    NodeId, Port, Protocol, ProtocolNumber, Runtime, Uplink,
 };
 use tartan_objects::endpoint::PublishedEndpoint;
-use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::object::{Object, parse};
 
 use crate::generators::node;
@@ -374,31 +373,6 @@ fn names_of_services_are_recognized_in_any_cluster_domain() {
     for name in ["web", "web.shop.example.com", "web.svc.example.com", "web-0.web.shop.svc.cluster.local"] {
         assert_eq!(service(name), None, "{name}");
     }
-}
-
-#[test]
-fn older_nodes_are_reported_while_a_policy_depends_on_missing_types() {
-    let mut world = world();
-    for mut network in Vec::from_iter(world.networks.iter().cloned()) {
-        network.missing_policy_types = Some(MissingPolicyTypes::Both);
-        world.apply(Update::Network(network.name.clone(), Some(network))).unwrap();
-    }
-    let older = node(3, &[4]);
-    world.apply(Update::Node(older.id, Some(older.clone()))).unwrap();
-    world.finish_batch();
-    assert!(query::nodes_ignoring_missing_types(&world).is_none(), "there is no policy");
-
-    let text = "{apiVersion: crd.projectcalico.org/v1, kind: NetworkPolicy, metadata: {name: web, namespace: default}, \
-                spec: {ingress: [{action: Allow}]}}";
-    let Object::Policy(policy) = parse("test", text).unwrap().remove(0) else { panic!("{text}") };
-    world.apply(Update::PolicyObject(policy.kind(), policy.name(), Some(Arc::new(policy)))).unwrap();
-    world.finish_batch();
-    let (nodes, policies) = query::nodes_ignoring_missing_types(&world).unwrap();
-    assert_eq!((nodes.to_string(), policies.count()), ("n3".into(), 1));
-
-    world.apply(Update::Node(older.id, Some(Node { knows: u32::MAX, ..older }))).unwrap();
-    world.finish_batch();
-    assert!(query::nodes_ignoring_missing_types(&world).is_none(), "the node is upgraded");
 }
 
 #[test]

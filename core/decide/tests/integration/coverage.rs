@@ -26,7 +26,7 @@ classify! {
     generated:
         MarksAddresses, InSync, GossipsAt, StoreServers, ServiceRanges, ClusterResolvers, UnmigratedNode,
         CalicoBlock, Resolvers, OwnLabels, Uplink, Nat, RouterLinks, Sleeve, WireGuard, Unreachable, PodCidrs,
-        Node, PathState, PeerEncryption, Network, EgressToNode, Transport, Object, Policy, PolicyObject,
+        Node, PathState, PeerEncryption, Network, Object, Policy, PolicyObject,
         ServiceBackends, Authorizer, ReportsOwnPods, ServesNames, Namespace, Pod, ServiceAccount, RunningPod,
         Endpoint, Endpoints, Block, ClaimLost, Returning, Returned, NotReturned, RestoredBlock, LeftCluster,
         CooldownEnded, Waiting, Reserving, StoresLoans, LendsAddresses, Lend, LoanEnded, Borrowed, Attach,

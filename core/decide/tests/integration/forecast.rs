@@ -168,7 +168,7 @@ fn assert_evaluated_after_masquerading(link: &str, address: &str, party: &str) {
     }
 }
 
-/// The network does not set `egressToNode: policy`, so egress policies do not apply to traffic to the pod's own node.
+/// The network has `egressToNode: allow`, so egress policies do not apply to traffic to the pod's own node.
 #[test]
 fn pod_connections_to_any_address_of_own_node_are_not_cut() {
     let link =
@@ -177,7 +177,7 @@ fn pod_connections_to_any_address_of_own_node_are_not_cut() {
     let updates = [
         Update::Uplink(Ok(uplink(&[4], 1500))),
         Update::RouterLinks(vec![link]),
-        Update::Network(name(0), Some(sample_network(0, 0, "preset: canal"))),
+        Update::Network(name(0), Some(sample_network(0, 0, "preset: canal, egressToNode: allow"))),
         Update::Block(name(0), block(0, 4, 1), Some(id(THIS))),
         Update::InSync,
         attach(1, 0, 5),

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use tartan_decide::{Decision, GatewayUpdate, Update};
-use tartan_model::{KNOWN_KINDS, Node};
+use tartan_decide::{Decision, GatewayUpdate, Update, query};
+use tartan_model::{Family, KNOWN_KINDS, Node, PreviousDaemon};
 use tartan_objects::object::{ObjectKey, ObjectKind, parse};
 
-use crate::generators::{block, endpoint_updates, id, name, node, update_sequence, world};
+use crate::generators::{
+    block, endpoint_updates, id, key, name, node, published_endpoint, sample_network, update_sequence,
+    uplink, world,
+};
 
 const NAMES: [&str; 2] = ["a", "b"];
 const SPECS: [&str; 4] = [
@@ -81,5 +84,26 @@ proptest! {
                 prop_assert_eq!(decision, recomputed.decide(scope), "{:?} after {:?}", scope, batch);
             }
         }
+    }
+}
+
+#[test]
+fn pods_of_nodes_that_have_not_migrated_do_not_count_as_using_a_gateway() {
+    let calico = PreviousDaemon::Calico.peer_id("66:00:00:00:00:02".parse().unwrap(), Family::Ipv4).unwrap();
+    for (peer, expected) in [(id(2), 1), (calico, 0)] {
+        let mut world = world();
+        for update in [
+            Update::Uplink(Ok(uplink(&[4], 1500))),
+            Update::Node(peer, Some(Node { id: peer, knows: KNOWN_KINDS, ..node(2, &[4]) })),
+            Update::Network(name(0), Some(sample_network(0, 0, "preset: canal"))),
+            Update::Block(name(0), block(0, 4, 2), Some(peer)),
+            Update::Endpoint(peer, key(1), Some(published_endpoint(1, 0, 2))),
+            object("a", Some("")),
+            Update::InSync,
+        ] {
+            world.apply(update).unwrap();
+        }
+        world.finish_batch();
+        assert_eq!(query::report_gateways(&world)[0].pods, expected);
     }
 }

@@ -21,7 +21,7 @@ use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::istio::PROXY_LABEL;
 use tartan_objects::label::Labels;
-use tartan_objects::network::{ClusterNetwork, EgressToNode, ExtendedSettings, Network, VxlanDriver};
+use tartan_objects::network::{ClusterNetwork, Network, VxlanDriver};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, parse};
 use tartan_objects::service::Backend;
 use tartan_paths::PathState;
@@ -97,17 +97,10 @@ fn path_updates() -> impl Strategy<Value = Update> {
         Update::PeerEncryption(id(n), seal)
     });
     let own = prop::option::of(any::<bool>()).prop_map(|end| Update::Sleeve(end.map(sleeve)));
-    let transport = (0usize..2, any::<bool>()).prop_map(|(at, is_set)| {
-        let paths = Some(vec![Path::Vxlan, Path::Sleeve]);
-        Update::Transport(
-            name(at),
-            is_set.then_some(ExtendedSettings { paths, ..ExtendedSettings::default() }),
-        )
-    });
     let unreachable = prop::collection::vec((2u8..5).prop_map(id), 0..2).prop_map(Update::Unreachable);
     let device = prop::option::of(any::<bool>())
         .prop_map(|ipsec| Update::WireGuard(ipsec.map(|it| wireguard(THIS, it))));
-    prop_oneof![3 => state, 2 => device, 2 => seal, 2 => own, 1 => transport, 1 => unreachable]
+    prop_oneof![3 => state, 2 => device, 2 => seal, 2 => own, 1 => unreachable]
 }
 
 pub(crate) fn uplink(families: &[u8], mtu: u32) -> Uplink {
@@ -327,10 +320,10 @@ pub(crate) fn network_settings() -> impl Strategy<Value = &'static str> {
         Just("attachment: routed, paths: [wireguard, vxlan], authentication: nodeKeys, encryption: required"),
         Just("preset: canal"),
         Just("preset: canal, services: true"),
-        Just("preset: weave, services: true"),
+        Just("preset: weave, encryption: preferred, services: true"),
         Just("preset: canal, serviceMesh: true"),
         Just("preset: calico"),
-        Just("preset: weave"),
+        Just("preset: weave, encryption: preferred"),
         Just("preset: weave, paths: [vxlan, relay], encryption: required"),
         Just("preset: weave, paths: [vxlan], encryption: off"),
     ]
@@ -537,7 +530,6 @@ fn node_updates() -> impl Strategy<Value = Update> {
             Update::Nat(vec![NatAddress { address, is_forwarded: at == 0, neighbors: Vec::new() }; count]),
             Update::RouterLinks(vec![link; count]),
             Update::PodCidrs(vec![block; count]),
-            Update::EgressToNode(name(at), is_set.then_some(EgressToNode::Allow)),
             Update::UnmigratedNode("old".parse().unwrap(), is_set.then_some(labels)),
             Update::CalicoBlock("b".into(), is_set.then(|| (block, "old".parse().ok()))),
             Update::RunningPod("default/p1".parse().unwrap(), vec![block.nth(3).unwrap(); count]),

@@ -114,18 +114,6 @@ fn auto_create_gives_node_a_host_endpoint() {
 }
 
 #[test]
-fn warns_about_older_nodes_that_lack_protections() {
-    let mut world = cluster([Update::Node(id(3), Some(node(3, &[4])))]);
-    let network = world.networks.iter().next().unwrap().clone();
-    for (encryption, is_reported) in [("required", true), ("off", false)] {
-        let encryption = serde_json::from_value(encryption.into()).unwrap();
-        let changed = tartan_objects::network::Network { encryption, policy: false, ..network.clone() };
-        apply_batch(&mut world, [Update::Network(network.name.clone(), Some(changed))]);
-        assert_eq!(codes(&world).contains(&"NodesLackProtections"), is_reported, "{encryption:?}");
-    }
-}
-
-#[test]
 fn icmp_is_open_only_between_the_addresses_of_probes() {
     let mut world = cluster([object("HostEndpoint", "every", "node: n1, interfaceName: '*'")]);
     let network = world.networks.iter().next().unwrap().name.clone();
@@ -199,14 +187,7 @@ fn conditions_report_ineffective_objects() {
         object("GlobalNetworkPolicy", "web", "ingress: [{action: Allow, http: {methods: [GET]}}]"),
         Update::Node(id(3), Some(node(3, &[4]))),
     ]);
-    let expected = [
-        "TierMissing",
-        "HttpRulesWithoutEffect",
-        "ProfileMissing",
-        "HostInterfaceUnknown",
-        // n3 runs an older release.
-        "NodesLackKinds",
-    ];
+    let expected = ["TierMissing", "HttpRulesWithoutEffect", "ProfileMissing", "HostInterfaceUnknown"];
     let codes_now = codes(&world);
     assert!(expected.iter().all(|code| codes_now.contains(code)), "{codes_now:?}");
     let conditions = world.decide(&Scope::Node).conditions;

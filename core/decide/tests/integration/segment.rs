@@ -73,7 +73,7 @@ fn world_before_sync(nodes: u8, spec: &str) -> World {
         is_strict: false,
         preferred: None,
     };
-    let network = network("default", &format!("preset: weave{spec}"));
+    let network = network("default", &format!("preset: weave, encryption: preferred{spec}"));
     let mut updates = vec![
         Update::Uplink(Ok(uplink)),
         Update::Sleeve(Some(SLEEVE)),

@@ -24,7 +24,7 @@ pub(crate) fn service_updates() -> impl Strategy<Value = Update> {
 pub(crate) fn service_sequence(limit: usize) -> impl Strategy<Value = Vec<Update>> {
     let settings = prop::sample::select(vec![
         "preset: canal, services: true",
-        "preset: weave, services: true",
+        "preset: weave, encryption: preferred, services: true",
         "preset: calico, services: true",
     ]);
     let rest = prop::collection::vec(prop_oneof![service_updates(), any_update()], 1..limit);

@@ -139,12 +139,10 @@ mod tests {
         let calico = state.calico_node().unwrap();
         assert_eq!(calico.spec.bgp.as_number.map(u32::from), Some(64600));
         assert!(calico.spec.bgp.route_reflector_cluster_id.is_some());
-        let mut read: NodeState = serde_json::from_value(serde_json::to_value(&state).unwrap()).unwrap();
+        let read: NodeState = serde_json::from_value(serde_json::to_value(&state).unwrap()).unwrap();
         assert_eq!(read.spec, state.spec);
-        // An older CRD would reject the health in `spec`.
+        // The CRD would reject the health in `spec`.
         assert!(read.spec.node.health.is_none() && read.node().health.is_some());
-        read.spec.node.knows = 3;
-        assert!(read.node().health.is_none(), "an older agent has taken over");
         assert_eq!(node(json!({})).bgp(), None);
         assert_eq!(node(json!({"projectcalico.org/ASNumber": "many"})).bgp(), None);
     }

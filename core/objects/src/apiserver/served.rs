@@ -8,7 +8,7 @@ use crate::calico::{Checked, METADATA_ANNOTATION, STORED_VERSION, StoredMetadata
 use crate::core_v1::PodObject;
 use crate::erased;
 use crate::label::MAX_LABELS;
-use crate::network::{ClusterNetwork, Spec};
+use crate::network::{ClusterNetwork, Spec, StoreKind};
 use crate::object::{Object, ObjectKind, ObjectReader, PolicyObject, reason};
 use crate::policy::NetworkPolicy;
 
@@ -107,8 +107,7 @@ fn shorten(labels: &mut Value) {
     }
 }
 
-/// Parses a ClusterNetwork and fills in the values that `tartan apply` would, because nothing else does so in
-/// Kubernetes.
+/// Parses and validates a ClusterNetwork, and fills in its block sizes.
 fn network(mut value: Value) -> Result<ClusterNetwork, String> {
     let name = value.pointer("/metadata/name").cloned();
     if let Some(object) = value.as_object_mut() {
@@ -118,7 +117,8 @@ fn network(mut value: Value) -> Result<ClusterNetwork, String> {
     let served = Served(value);
     let mut network: ClusterNetwork =
         served.read().map_err(|error| wrong_setting(&served.0).unwrap_or(error))?;
-    network.complete(None);
+    network.size_blocks(None);
+    network.spec.adjust_stored(StoreKind::Kubernetes);
     network.resolve().map_err(|error| error.to_string())?;
     Ok(network)
 }

@@ -1,7 +1,7 @@
 //! NodeState: the information and status that a node publishes about itself.
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{Cidr, Feature, HealthSummary, Node};
+use tartan_model::{Cidr, HealthSummary, Node};
 
 use super::node::calico_node;
 use super::{KubeMeta, KubeStatus};
@@ -51,7 +51,7 @@ pub struct NodeStateSpec {
 }
 
 impl NodeState {
-    /// Returns the NodeState for a Node. The fields that an older CRD lacks move from `spec` into annotations.
+    /// Returns the NodeState for a Node. The fields that the CRD lacks move from `spec` into annotations.
     pub fn new(node: &KubeMeta, mut spec: NodeStateSpec) -> NodeState {
         let mut metadata = KubeMeta::owned_by(node, node.name.clone()).with_node_id(spec.node.id);
         let health = spec.node.health.take().and_then(|health| serde_json::to_string(&health).ok());
@@ -71,17 +71,10 @@ impl NodeState {
 
     /// Returns the node, with the fields that it has published in annotations.
     pub fn node(&self) -> Node {
-        let text = self
-            .metadata
-            .annotations
-            .get(HEALTH)
-            .filter(|_| self.spec.node.supports(Feature::PublishedHealth));
-        let health = text.and_then(|text| serde_json::from_str(text).ok());
-        let loans = self.metadata.annotations.get(LOANS).filter(|_| self.spec.node.supports(Feature::Loans));
-        let loans = loans.and_then(|text| serde_json::from_str(text).ok());
-        let wireguard =
-            self.metadata.annotations.get(WIREGUARD).filter(|_| self.spec.node.supports(Feature::WireGuard));
-        let wireguard = wireguard.and_then(|text| serde_json::from_str(text).ok());
+        let annotation = |key| self.metadata.annotations.get(key);
+        let health = annotation(HEALTH).and_then(|text| serde_json::from_str(text).ok());
+        let loans = annotation(LOANS).and_then(|text| serde_json::from_str(text).ok());
+        let wireguard = annotation(WIREGUARD).and_then(|text| serde_json::from_str(text).ok());
         Node {
             health: health.map(HealthSummary::truncated).map(Box::new),
             loans,

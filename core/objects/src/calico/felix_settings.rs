@@ -53,7 +53,7 @@ const ADVICE: [(&str, &str); 15] = [
     ("ipsec", "set `encryption: required` in the ClusterNetwork"),
     (
         "defaultEndpointToHostAction",
-        "pods reach their node unless an egress policy denies it; set `egressToNode: policy` in the ClusterNetwork, and write such a policy",
+        "pods reach their node unless an egress policy denies it; write such a policy",
     ),
     ("policySyncPathPrefix", "set `serviceMesh: true` in the ClusterNetwork"),
     ("iptablesFilterDenyAction", "denied packets are always dropped"),
@@ -65,7 +65,7 @@ const ADVICE: [(&str, &str); 15] = [
     ("ipip", "set `paths` in the ClusterNetwork"),
     ("prometheus", "set `metrics_listen` in tartand.toml"),
     ("logSeverity", "set `log` in tartand.toml"),
-    ("flowLogs", "set `flowLog: true` in the ClusterNetwork, and run `tartan flows`"),
+    ("flowLogs", "run `tartan flows`"),
 ];
 
 /// Returns true if a FelixConfiguration's value is known to be Calico's default.

@@ -9,7 +9,6 @@ use super::rule::{misleading_rule, mistake_in_rules};
 use super::{CalicoRule, NamespacedResource, ObjectSelector, PolicyVersion, Resource, kind};
 use crate::label::LabelSelector;
 use crate::meta::nullable;
-use crate::network::MissingPolicyTypes;
 use crate::policy::{Direction, EgressRule, IngressRule, PolicyError, PolicySpec, WrittenSpec};
 use crate::written::{Ignored, OrEmpty, unless_empty};
 
@@ -196,15 +195,9 @@ impl TryFrom<WrittenStaged> for StagedKubernetesSpec {
 }
 
 impl CalicoPolicySpec {
-    /// Returns the directions that the policy applies to. `missing` decides for a stored policy without `types`.
-    pub fn directions(&self, missing: MissingPolicyTypes) -> Vec<Direction> {
-        if !self.types.is_empty() {
-            return self.types.clone();
-        }
-        match missing {
-            MissingPolicyTypes::Both => vec![Direction::Ingress, Direction::Egress],
-            MissingPolicyTypes::FromRules => self.types_from_rules(),
-        }
+    /// Returns the directions that the policy applies to. As in Felix, a stored policy without `types` applies to both.
+    pub fn directions(&self) -> Vec<Direction> {
+        if self.types.is_empty() { vec![Direction::Ingress, Direction::Egress] } else { self.types.clone() }
     }
 
     /// Returns the `types` that `calicoctl` fills in: the directions that have rules, or else ingress.
@@ -218,9 +211,9 @@ impl CalicoPolicySpec {
         }
     }
 
-    /// Returns true if the policy's directions depend on the network's `missingPolicyTypes`.
+    /// Returns true if the policy has no `types`, and so isolates a direction for which it has no rules.
     pub fn depends_on_missing_types(&self) -> bool {
-        self.directions(MissingPolicyTypes::Both) != self.directions(MissingPolicyTypes::FromRules)
+        self.types.is_empty() && self.types_from_rules() != self.directions()
     }
 
     fn mistake(&self, is_global: bool, is_staged: bool) -> Mistake {
@@ -239,6 +232,11 @@ impl CalicoPolicySpec {
         let asks_global = |(_, selector): &(&str, &Option<ObjectSelector>)| {
             selector.as_ref().is_some_and(ObjectSelector::uses_global)
         };
+        let names_egress = if self.types.is_empty() {
+            !self.egress.is_empty()
+        } else {
+            self.types.contains(&Direction::Egress)
+        };
         let is_early = self.do_not_track || self.pre_dnat;
         let (key, reason) = if let Some((key, _)) = global_keys.next() {
             (key, "only global policies may have this key")
@@ -246,8 +244,7 @@ impl CalicoPolicySpec {
             ("stagedAction", "only staged policies have this key")
         } else if self.do_not_track && self.pre_dnat {
             ("preDNAT", "set either doNotTrack or preDNAT, not both")
-        } else if self.pre_dnat && self.directions(MissingPolicyTypes::FromRules).contains(&Direction::Egress)
-        {
+        } else if self.pre_dnat && names_egress {
             ("preDNAT", "preDNAT applies only to ingress: remove Egress")
         } else if is_early && !self.apply_on_forward {
             let key = if self.pre_dnat { "preDNAT" } else { "doNotTrack" };

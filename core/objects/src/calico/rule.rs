@@ -196,9 +196,7 @@ impl CalicoRule {
             .into_iter()
             .flat_map(|end| end.nets.iter().chain(&end.not_nets));
         if self.allows_empty_domains() {
-            Some(
-                "domains is empty, so the rule allows nothing (release 0.3.0 allows every address); add a name, or remove the rule",
-            )
+            Some("domains is empty, so the rule allows nothing; add a name, or remove the rule")
         } else if self.has_no_family() {
             Some(
                 "the rule can match nothing, because its ipVersion, protocol, nets and notNets have no address family in common",
@@ -300,7 +298,7 @@ fn written_list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<DomainP
     nullable(from).map(Some)
 }
 
-/// Deserializes rules. Drops each empty `domains` that has no effect, because agents before release 0.3.0 reject the key.
+/// Deserializes rules. Drops each empty `domains` that has no effect.
 pub(super) fn rules<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<CalicoRule>, D::Error> {
     let mut rules: Vec<CalicoRule> = nullable(from)?;
     for rule in &mut rules {

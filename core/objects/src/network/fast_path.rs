@@ -6,14 +6,12 @@ use serde::{Deserialize, Serialize};
 use tartan_model::NotServed;
 
 /// Whether nodes forward established flows through their flow cache.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", try_from = "Written")]
 pub enum FastPath {
     /// Each node uses the flow cache if it can.
     Auto,
-    /// All packets take the kernel's normal forwarding path. This is the default for a network that was stored without
-    /// the setting.
-    #[default]
+    /// All packets take the kernel's normal forwarding path.
     Off,
 }
 
@@ -49,44 +47,9 @@ impl FromStr for FastPath {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
-    use crate::network::ClusterNetwork;
-
-    fn network(spec: Value) -> ClusterNetwork {
-        let object = json!({
-            "apiVersion": "tartan.dev/v1alpha1", "kind": "ClusterNetwork", "metadata": {"name": "default"}, "spec": spec,
-        });
-        serde_json::from_value(object).unwrap()
-    }
-
-    #[test]
-    fn only_new_networks_get_the_fast_path_by_default() {
-        let (auto, off) = (json!({"fastPath": "auto"}), json!({"fastPath": false}));
-        for (written, stored, expected) in [
-            (json!({}), None, FastPath::Auto),
-            (off.clone(), None, FastPath::Off),
-            (json!({}), Some(json!({})), FastPath::Off),
-            (json!({}), Some(off), FastPath::Off),
-            (json!({}), Some(auto.clone()), FastPath::Auto),
-            (auto, Some(json!({})), FastPath::Auto),
-        ] {
-            let mut applied = network(written.clone());
-            applied.record_defaults(stored.clone().map(network).as_ref());
-            assert_eq!(applied.resolve().unwrap().fast_path, expected, "{written} over {stored:?}");
-        }
-    }
-
-    #[test]
-    fn only_new_networks_get_the_flow_log_by_default() {
-        let on = json!({"flowLog": true});
-        for (stored, expected) in [(None, true), (Some(json!({})), false), (Some(on), true)] {
-            let mut applied = network(json!({}));
-            applied.record_defaults(stored.clone().map(network).as_ref());
-            assert_eq!(applied.resolve().unwrap().flow_log, expected, "over {stored:?}");
-        }
-    }
 
     #[test]
     fn other_values_are_refused() {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tartan_model::{Attachment, Family, NotServed, Path};
 
-use super::{Encryption, Fabric};
+use super::Fabric;
 
 /// A named set of defaults, modeled on the network plugin of that name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,13 +46,6 @@ impl Preset {
             Preset::Flannel | Preset::Canal => &[Path::Vxlan],
             Preset::Calico => &[Path::Direct],
             Preset::Weave => &[Path::Vxlan, Path::Sleeve, Path::Relay],
-        }
-    }
-
-    pub(super) const fn encryption(self) -> Encryption {
-        match self {
-            Preset::Flannel | Preset::Canal | Preset::Calico => Encryption::Off,
-            Preset::Weave => Encryption::Preferred,
         }
     }
 

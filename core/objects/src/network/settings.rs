@@ -56,7 +56,7 @@ impl Settings {
         all.0.extend(self.0.clone());
         let spec = erased::read(all.to_spec()).map_err(|error| error.to_string())?;
         let mut changed = ClusterNetwork { spec, ..network.clone() };
-        changed.complete(Some(network));
+        changed.size_blocks(network.resolve().ok().as_ref());
         Ok(changed)
     }
 

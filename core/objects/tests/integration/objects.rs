@@ -4,7 +4,8 @@ use insta::assert_snapshot;
 use proptest::prelude::*;
 use tartan_model::{Attachment, Encryption, Mtu, Path, Pool};
 use tartan_objects::network::{
-    ApiVersion, ClusterNetwork, EgressToNode, Fabric, Kind, Metadata, MtuChoice, Preset, Spec, Vxlan,
+    ApiVersion, ClusterNetwork, EgressToNode, Fabric, Kind, Metadata, MtuChoice, Preset, Spec, StoreKind,
+    Vxlan,
 };
 use tartan_objects::object::{MAX_OBJECTS, MAX_TEXT, Object, parse};
 
@@ -251,7 +252,7 @@ fn weave_is_one_encrypted_segment_with_policy() {
     };
     let network = read("{preset: weave}");
     assert!(network.is_segment() && network.policy);
-    assert_eq!((network.attachment, network.encryption), (Attachment::Bridge, Encryption::Preferred));
+    assert_eq!((network.attachment, network.encryption), (Attachment::Bridge, Encryption::Required));
     assert_eq!(network.paths, [Path::Vxlan, Path::Sleeve, Path::Relay]);
     assert_eq!(network.pools, [Pool::new("10.32.0.0/12".parse().unwrap(), Some(24)).unwrap()]);
     let routed = read("{preset: weave, attachment: routed, encryption: off}");
@@ -277,10 +278,13 @@ fn existing_pools_keep_their_block_size() {
     let applied = "{preset: calico, pools: [{cidr: 10.7.0.0/16}, {cidr: 'fd00:7::/56'}]}";
     assert_eq!(sizes(&read(applied)), [26, 122]);
     let (mut new, mut known) = (read(applied), read(applied));
-    new.complete(None);
+    new.record_defaults(None, StoreKind::KeyValue);
     let stored = serde_json::to_string(&new).unwrap();
     assert!(stored.contains(r#"{"cidr":"10.7.0.0/16","blockSize":26}"#), "{stored}");
-    known.complete(Some(&read("{preset: calico, pools: [{cidr: 10.7.0.0/16, blockSize: 24}]}")));
+    known.record_defaults(
+        Some(&read("{preset: calico, pools: [{cidr: 10.7.0.0/16, blockSize: 24}]}")),
+        StoreKind::KeyValue,
+    );
     assert_eq!(sizes(&known), [24, 122]);
 }
 
@@ -418,20 +422,4 @@ proptest! {
         }
         let _ = parse("net.yaml", &format!("{HEAD}spec: {text}"));
     }
-}
-
-#[test]
-fn only_a_new_network_records_missing_policy_types() {
-    let network = |spec: &str| -> ClusterNetwork {
-        let head = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}";
-        tartan_objects::object::from_yaml(&format!("{head}\nspec: {{{spec}}}")).unwrap()
-    };
-    let recorded = |stored: Option<&str>| {
-        let mut applied = network("preset: canal");
-        applied.record_defaults(stored.map(network).as_ref());
-        serde_json::json!(applied.spec.missing_policy_types)
-    };
-    assert_eq!(recorded(None), "both");
-    assert_eq!(recorded(Some("preset: canal, missingPolicyTypes: fromRules")), "fromRules");
-    assert!(recorded(Some("preset: canal")).is_null() && recorded(Some("preset: flannel")).is_null());
 }

@@ -1,24 +1,24 @@
-//! Names the objects whose meaning differs from Calico's agent, Felix, or differed in Tartan 0.3.0.
+//! Names the objects that allow more than with Calico's agent, Felix, and the policies that lack `types`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_model::{Direction, ObjectName, Order, Stage};
-use tartan_objects::calico::{CalicoPolicySpec, CalicoRule, HostInterface, ObjectSelector, RuleAction};
+use tartan_model::{Direction, ObjectName, Stage};
+use tartan_objects::calico::{CalicoPolicySpec, CalicoRule, HostInterface, RuleAction};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
 use crate::engine::DEFAULT_ALLOW;
 use crate::flow::{DEFAULT_CLIENT_PORT, Flow};
-use crate::form::{Action, Endpoint, Kind, Policy, PolicyId, PortSet, Ports, Tier, Traffic, Verdict};
+use crate::form::{Action, Endpoint, Kind, Policy, PolicyId, PortSet, Ports, Traffic, Verdict};
 use crate::index::Slot;
 use crate::ports::ICMP;
-use crate::{Rulebook, Selector, calico};
+use crate::{Rulebook, Selector};
 
 /// A warning about one object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FelixWarning {
     pub object: PolicyId,
-    /// True if Tartan 0.3.0 gave the object another meaning. False if Tartan allows more than Felix.
-    pub is_correction: bool,
+    /// True if Tartan allows more than Felix. False if the object means the same in both, but is probably a mistake.
+    pub allows_more: bool,
     pub message: String,
 }
 
@@ -27,23 +27,16 @@ pub(super) fn warnings(
     book: &Rulebook<String>,
     hosts: &BTreeMap<String, Option<HostInterface>>,
 ) -> BTreeSet<FelixWarning> {
-    let is_set = |kind| matches!(kind, PolicyObjectKind::NetworkSet | PolicyObjectKind::GlobalNetworkSet);
-    let has_shared_addresses = !hosts.is_empty() || book.objects().any(|object| is_set(object.kind()));
     let mut out = Warnings::default();
     for object in book.objects() {
         let id = PolicyId::of(object.kind(), &object.name());
         if let Some(spec) = object.calico_policy() {
-            out.check_policy(&id, spec, !hosts.is_empty());
-            out.check_rules(&id, [&spec.ingress, &spec.egress], has_shared_addresses);
+            out.check_types(&id, spec);
+            out.check_rules(&id, [&spec.ingress, &spec.egress]);
         }
         match object.as_ref() {
             PolicyObject::Profile(profile) => {
-                out.check_rules(&id, [&profile.spec.ingress, &profile.spec.egress], has_shared_addresses);
-            }
-            PolicyObject::Tier(tier)
-                if tier.spec.order == Order::LAST && id.name.as_str() != Tier::DEFAULT =>
-            {
-                out.corrected(&id, "a tier without order has the order 1000000, and is not evaluated last");
+                out.check_rules(&id, [&profile.spec.ingress, &profile.spec.egress]);
             }
             PolicyObject::Service(service) if service.spec.no_address.as_deref() != Some("None") => {
                 out.check_hairpin(book, &object.name());
@@ -51,7 +44,6 @@ pub(super) fn warnings(
             _ => {}
         }
     }
-    out.check_order(book);
     for (key, interface) in hosts {
         if let Some((slot, endpoint)) = book.engine().with_slot(key) {
             out.check_host(book, slot, endpoint, *interface == Some(HostInterface::Every));
@@ -64,51 +56,26 @@ pub(super) fn warnings(
 struct Warnings(BTreeSet<FelixWarning>);
 
 impl Warnings {
-    fn corrected(&mut self, object: &PolicyId, message: impl Into<String>) {
-        self.0.insert(FelixWarning { object: object.clone(), is_correction: true, message: message.into() });
-    }
-
     fn allows_more(&mut self, object: &PolicyId, message: impl Into<String>) {
-        self.0.insert(FelixWarning { object: object.clone(), is_correction: false, message: message.into() });
+        self.0.insert(FelixWarning { object: object.clone(), allows_more: true, message: message.into() });
     }
 
     fn denies_host_icmp(&mut self, object: &PolicyId) {
-        self.corrected(object, "host policies also apply to ICMP between a node and the pods of other nodes");
         self.allows_more(object, "ICMP between the nodes' own addresses in the pod network stays allowed");
     }
 
-    fn check_policy(&mut self, id: &PolicyId, spec: &CalicoPolicySpec, has_hosts: bool) {
+    fn check_types(&mut self, id: &PolicyId, spec: &CalicoPolicySpec) {
         if spec.depends_on_missing_types() {
-            let message = "without types, it isolates both ingress and egress in networks with missingPolicyTypes: both; add types";
-            self.corrected(id, message);
-        }
-        let written = spec.selector.as_ref().map(ObjectSelector::selector);
-        if has_hosts
-            && id.namespace.is_none()
-            && calico::may_select_hosts(spec)
-            && calico::own_selector(spec).as_ref() != written
-        {
-            self.corrected(
-                id,
-                "beside a selector for namespaces or service accounts, all() selects no host endpoint",
-            );
+            let message = "without types, it isolates both ingress and egress; add types".into();
+            self.0.insert(FelixWarning { object: id.clone(), allows_more: false, message });
         }
     }
 
-    fn check_rules(&mut self, id: &PolicyId, lists: [&Vec<CalicoRule>; 2], has_shared_addresses: bool) {
+    fn check_rules(&mut self, id: &PolicyId, lists: [&Vec<CalicoRule>; 2]) {
         for rule in lists.into_iter().flatten() {
             let is_restrictive = matches!(rule.action, RuleAction::Deny | RuleAction::Pass);
             let is_permissive = matches!(rule.action, RuleAction::Allow | RuleAction::Pass);
             for end in [&rule.source, &rule.destination] {
-                let has_selector = id.namespace.is_some()
-                    || end.selector.is_some()
-                    || end.namespace_selector.is_some()
-                    || end.service_accounts.is_some();
-                if has_shared_addresses && has_selector && end.not_selector.is_some() {
-                    let message =
-                        "notSelector excludes only the selected object, not others with the same address";
-                    self.corrected(id, message);
-                }
                 if is_permissive && end.services.as_ref().is_some_and(|service| service.namespace.is_none()) {
                     self.allows_more(
                         id,
@@ -121,27 +88,6 @@ impl Warnings {
                     let message = "in Felix, the serviceAccounts selector all() also matches objects that are not \
                                    pods, such as network sets; add a rule for them";
                     self.allows_more(id, message);
-                }
-            }
-        }
-    }
-
-    /// Names the policies with Deny or Pass rules that have changed places with another policy of the same order.
-    fn check_order(&mut self, book: &Rulebook<String>) {
-        let mut policies: Vec<&Policy> = book.enforced_policies().collect();
-        policies.sort_by(|one, other| one.cmp_position(other));
-        for equal in policies.chunk_by(|one, other| one.tier == other.tier && one.order == other.order) {
-            for policy in equal {
-                if !policy.all_rules().any(|rule| matches!(rule.action, Action::Deny | Action::Pass)) {
-                    continue;
-                }
-                if let Some(other) = equal.iter().find(|other| have_changed_places(policy, other)) {
-                    let place = if policy.cmp_position(other).is_lt() { "before" } else { "after" };
-                    let other = &other.id;
-                    let message = format!(
-                        "it is evaluated {place} {other}, which has the same order; set different orders"
-                    );
-                    self.corrected(&policy.id, message);
                 }
             }
         }
@@ -222,26 +168,6 @@ fn target_port(traffic: &Traffic, pod: &Endpoint) -> Option<u16> {
         Ports::Range(port, _) => Some(*port),
         Ports::Named(name) => pod.ports.iter().find(|port| port.name == *name).map(|port| port.port),
     }
-}
-
-/// Returns true if two policies share a namespace and a direction, and Tartan 0.3.0 evaluated them in the other order. That
-/// release sorted by ID, and in Kubernetes it first removed the prefix `default.` from stored names.
-fn have_changed_places(one: &Policy, other: &Policy) -> bool {
-    if one.id.namespace.is_some() && other.id.namespace.is_some() && one.id.namespace != other.id.namespace {
-        return false;
-    }
-    let has_direction = |direction| one.rules(direction).is_some() && other.rules(direction).is_some();
-    if !Direction::ALL.into_iter().any(has_direction) {
-        return false;
-    }
-    let now = one.cmp_position(other);
-    let by_short_name = short_name(one).cmp(short_name(other)).then(one.id.cmp(&other.id));
-    now != one.id.cmp(&other.id) || now != by_short_name
-}
-
-fn short_name(policy: &Policy) -> &str {
-    let name = policy.id.name.as_str();
-    name.strip_prefix("default.").unwrap_or(name)
 }
 
 /// Returns the first policy that may deny an ICMP protocol, by a rule or by its tier's default action, before a rule allows

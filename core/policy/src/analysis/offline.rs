@@ -12,7 +12,6 @@ use tartan_objects::endpoint::{automatic_host_labels, built_in_node_labels, vali
 use tartan_objects::istio::has_proxy;
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::meta::{ObjectMeta, Source};
-use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::object::{Object, PolicyObject};
 use thiserror::Error;
 
@@ -78,13 +77,6 @@ impl OfflineCluster {
             pools: pools_of(objects),
         };
         site.book.set_service_mesh(has_service_mesh(objects));
-        for object in objects {
-            if let Object::ClusterNetwork(network) = object
-                && network.spec.missing_policy_types == Some(MissingPolicyTypes::FromRules)
-            {
-                site.book.set_missing_types(MissingPolicyTypes::FromRules);
-            }
-        }
         let (mut pods, mut nodes) = (BTreeMap::new(), Nodes::default());
         for object in objects {
             match object {
@@ -145,7 +137,7 @@ impl OfflineCluster {
         with(&Survey { rulebook: &self.book, parties: &self.parties, evaluated_ends: &asked })
     }
 
-    /// Returns the objects whose meaning differs from Felix, or differed in Tartan 0.3.0.
+    /// Returns the objects whose meaning differs from Felix, or from what their rules suggest.
     pub fn felix_warnings(&self) -> BTreeSet<FelixWarning> {
         felix::warnings(&self.book, &self.host_interfaces)
     }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use serde_json::json;
 use tartan_model::{Name, ObjectName, PolicyName, Stage, StageVerdict, Verdict};
 use tartan_objects::endpoint::valid_labels;
-use tartan_objects::network::MissingPolicyTypes;
 use tartan_objects::object::{Object, PolicyObject, PolicyObjectKind, parse};
 use tartan_objects::service::Backend;
 use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
@@ -605,17 +604,14 @@ fn selectors_match_the_labels_in_calicos_annotation() {
 }
 
 #[test]
-fn a_stored_policy_without_types_isolates_both_directions_unless_set_otherwise() {
+fn a_stored_policy_without_types_isolates_both_directions() {
     let policy = ingress_policy("p", "app == 'a'", "{action: Allow}");
     let reaches_out = |book: &Book| allows(book, "10.0.0.1", "192.0.2.1", 80);
     assert!(reaches_out(&book(&policy)));
     // Stores keep objects as JSON.
     let json = serde_json::to_string(&objects(&stored(&policy))[0]).unwrap();
-    let mut book = book(&json);
+    let book = book(&json);
     assert!(!reaches_out(&book) && allows(&book, "192.0.2.1", "10.0.0.1", 80));
-    book.set_missing_types(MissingPolicyTypes::FromRules);
-    book.settle();
-    assert!(reaches_out(&book));
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub(super) enum Claimant {
     Listed(NodeId, Fitness),
     /// A node whose beacons lack the address. Another program on it answers, or a switch does from its cache.
     Unlisted,
-    /// A node whose agent sends requests but no beacons. It runs an older release, or the network drops beacons.
+    /// A node whose agent sends requests but no beacons. The network may drop beacons.
     Running(NodeId),
     /// A node whose agent does not run.
     Stopped(NodeId),

@@ -2,7 +2,7 @@
 //!
 //! Docker drops forwarded packets unless its own table accepts them, and no other table can override a drop. Tartan's rule
 //! accepts the packets that Tartan has marked. It follows Docker's own rules in `FORWARD`, so every rule that applies to
-//! Docker's containers applies first. For networks without `dockerUserRules`, it is in `DOCKER-USER` instead.
+//! Docker's containers applies first.
 //!
 //! The rule is encoded the way `iptables-nft` encodes rules, so that `iptables -S` can list it.
 
@@ -31,15 +31,15 @@ const COMMENT: &str = "tartan";
 pub(super) struct UserChains([Option<bool>; 2]);
 
 impl UserChains {
-    /// Checks whether the chains exist and contain the rule. With `bypasses`, the rule belongs in `DOCKER-USER`.
+    /// Checks whether the chains exist and contain the rule.
     ///
     /// # Errors
     /// Fails if nftables cannot be read.
-    pub(super) fn read(nft: &mut Nftables, bypasses: bool) -> Result<UserChains, KernelError> {
+    pub(super) fn read(nft: &mut Nftables) -> Result<UserChains, KernelError> {
         let mut chains = UserChains::default();
         for (is_in_place, family) in chains.0.iter_mut().zip(Family::ALL) {
             if has_chain(nft, family, DOCKER_USER)? {
-                *is_in_place = Some(corrections(nft, family, bypasses)?.is_empty());
+                *is_in_place = Some(corrections(nft, family)?.is_empty());
             }
         }
         Ok(chains)
@@ -52,12 +52,12 @@ impl UserChains {
 
     /// Puts the rule in its place, and returns the new state. If the kernel rejects the rule, it is not retried until the
     /// ruleset is written again.
-    pub(super) fn accept_pods(mut self, nft: &mut Nftables, bypasses: bool) -> UserChains {
+    pub(super) fn accept_pods(mut self, nft: &mut Nftables) -> UserChains {
         for (is_in_place, family) in self.0.iter_mut().zip(Family::ALL) {
             if *is_in_place != Some(false) {
                 continue;
             }
-            match correct(nft, family, bypasses) {
+            match correct(nft, family) {
                 Ok(()) => *is_in_place = Some(true),
                 Err(refused) => {
                     tracing::warn!("cannot make Docker's firewall accept {family} pod traffic: {refused}")
@@ -68,11 +68,11 @@ impl UserChains {
     }
 }
 
-fn correct(nft: &mut Nftables, family: Family, bypasses: bool) -> Result<(), Refused> {
+fn correct(nft: &mut Nftables, family: Family) -> Result<(), Refused> {
     /// Docker may delete the rule that marks the position, just after it was read.
     const RETRIES: usize = 4;
     let mut attempt = || {
-        let batch = corrections(nft, family, bypasses).map_err(|error| read_error(&error))?;
+        let batch = corrections(nft, family).map_err(|error| read_error(&error))?;
         nft.commit(&batch).map_err(first_error)
     };
     for _ in 0..RETRIES {
@@ -84,18 +84,12 @@ fn correct(nft: &mut Nftables, family: Family, bypasses: bool) -> Result<(), Ref
 }
 
 /// Returns the changes that put Tartan's rule in its place, and remove it from all others.
-fn corrections(nft: &mut Nftables, family: Family, bypasses: bool) -> Result<Batch, KernelError> {
+fn corrections(nft: &mut Nftables, family: Family) -> Result<Batch, KernelError> {
     let user = read_chain(nft, family, DOCKER_USER)?;
     let forward = read_chain(nft, family, FORWARD)?;
     let nfproto = foreign::nfproto_of(family);
     let mut batch = Batch::default();
-    if bypasses {
-        delete_copies(&mut batch, family, FORWARD, &forward);
-        if !has_copy(&user) {
-            batch.push_nfproto(NFT_MSG_NEWRULE, nfproto, NLM_F_CREATE, rule(DOCKER_USER));
-        }
-        return Ok(batch);
-    }
+    // A copy in `DOCKER-USER`, from a saved ruleset or an earlier release, would bypass the rules after it.
     delete_copies(&mut batch, family, DOCKER_USER, &user);
     // Until Docker has linked `DOCKER-USER`, the rules in it are not in force, so pods must not be accepted yet.
     let is_linked = forward.iter().any(|listed| listed.rule.target() == Some(DOCKER_USER));
@@ -106,7 +100,7 @@ fn corrections(nft: &mut Nftables, family: Family, bypasses: bool) -> Result<Bat
     {
         delete_copies(&mut batch, family, FORWARD, before);
         if !has_copy(after) {
-            let rule = rule(FORWARD).bytes(NFTA_RULE_POSITION, &anchor.handle);
+            let rule = rule().bytes(NFTA_RULE_POSITION, &anchor.handle);
             batch.push_nfproto(NFT_MSG_NEWRULE, nfproto, NLM_F_CREATE | NLM_F_APPEND, rule);
         }
     }
@@ -228,7 +222,7 @@ fn text(body: &[u8], kind: u16) -> Option<&str> {
 }
 
 /// Encodes the iptables rule `-m mark --mark 0x2000000/0x2000000 -m comment --comment tartan -j ACCEPT`.
-fn rule(chain: &str) -> Attributes {
+fn rule() -> Attributes {
     let mark = xtables::pod_mark();
     let mut comment = COMMENT.as_bytes().to_vec();
     comment.resize(XT_MAX_COMMENT_LEN, 0);
@@ -236,7 +230,7 @@ fn rule(chain: &str) -> Attributes {
         [xt_match("mark", 1, &mark), xt_match("comment", 0, &comment), counter(), verdict(&Verdict::Accept)];
     let list =
         expressions.into_iter().fold(Attributes::default(), |list, one| list.nested(NFTA_LIST_ELEM, one));
-    in_chain(chain).nested(NFTA_RULE_EXPRESSIONS, list)
+    in_chain(FORWARD).nested(NFTA_RULE_EXPRESSIONS, list)
 }
 
 /// Encodes an iptables (x_tables) match. `info` is the C struct with the match's parameters.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use tartan_dataplane::firewall::DOCKER_USER;
 use tartan_dataplane::nftables::{Table, TableFamily, TableId};
 use tartan_dataplane::{self as dataplane, DockerHost, Parts, Row, Step, StepError, reasons};
 use tartan_model::Family;
@@ -69,15 +68,15 @@ impl Ruleset {
         self.host != before && self.docker.exist()
     }
 
-    fn bypasses_docker_user(&self) -> bool {
-        self.row.parts.is_some_and(|parts| parts.bypasses_docker_user)
+    /// Returns true if a table exists, whichever agent wrote it.
+    pub(crate) fn has_table(&mut self, table: TableId) -> bool {
+        self.nft().tables(table.family).is_ok_and(|names| names.iter().any(|name| name == table.name))
     }
 
     /// Reads the state of Docker's chains. If they exist, also returns the host properties that Tartan's chains depend
     /// on.
     fn read_docker(&mut self) -> Result<(UserChains, Option<DockerHost>), KernelError> {
-        let bypasses = self.bypasses_docker_user();
-        let chains = UserChains::read(self.nft(), bypasses)?;
+        let chains = UserChains::read(self.nft())?;
         Ok((chains, chains.exist().then(|| self.host.clone())))
     }
 
@@ -168,8 +167,7 @@ impl Ruleset {
         }
         let results = self.tables.apply(steps, true);
         // Use a separate transaction, so that an error in Docker's table cannot block Tartan's tables.
-        let bypasses = self.bypasses_docker_user();
-        self.docker = self.docker.accept_pods(self.nft(), bypasses);
+        self.docker = self.docker.accept_pods(self.nft());
         results
     }
 
@@ -200,12 +198,7 @@ impl Ruleset {
                 .elements()?
                 .iter()
                 .any(|it| it.table == TableFamily::Inet.into() && it.link().is_some());
-        let mut bypasses_docker_user = false;
-        for family in Family::ALL {
-            bypasses_docker_user |= docker::chain_with_rule(self.nft(), family)? == Some(DOCKER_USER);
-        }
         let parts = row.parts.map(|parts| Parts {
-            bypasses_docker_user,
             no_bridged_pods: lacks(TableFamily::Bridge),
             no_routed_pods,
             ..parts

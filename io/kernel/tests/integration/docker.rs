@@ -1,20 +1,19 @@
 //! Tests Tartan's rule in Docker's table, which keeps Docker's firewall from dropping pod traffic. The real
 //! `iptables-nft` creates and lists the chain.
 
-use tartan_dataplane::firewall::{Interface, PodTraffic, bypassed_rules, docker_only_rules};
+use tartan_dataplane::firewall::{Interface, PodTraffic, docker_only_rules};
 use tartan_dataplane::{Parts, Row, Ruleset, obstacles};
 use tartan_kernel::{Kernel, Leftovers, Pins, netns};
 use tartan_model::Cidr;
 
 use crate::common::*;
 
-const RULE: &str = "-A DOCKER-USER -m mark --mark 0x2000000/0x2000000 -m comment --comment tartan -j ACCEPT";
+const RULE: &str = "-A FORWARD -m mark --mark 0x2000000/0x2000000 -m comment --comment tartan -j ACCEPT";
 /// The iptables command and the pod CIDR for each IP family.
 const PROGRAMS: [(&str, &str); 2] = [("iptables-nft", "10.1.0.0/16"), ("ip6tables-nft", "fd00:1::/48")];
 
-/// Returns the ruleset of a network without `dockerUserRules`.
 fn ruleset() -> Row {
-    Row::Ruleset(Ruleset::of(Parts { bypasses_docker_user: true, ..Parts::default() }))
+    Row::Ruleset(Ruleset::of(Parts::default()))
 }
 
 fn found(kernel: &mut Kernel) -> Row {
@@ -38,7 +37,7 @@ fn has_marks(scratch: &Scratch) -> bool {
 }
 
 #[test]
-fn docker_user_rule_is_added_once_and_restored() {
+fn the_rule_is_added_once_and_restored() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     apply_ok(&mut kernel, &[create(ruleset())]);
@@ -49,7 +48,7 @@ fn docker_user_rule_is_added_once_and_restored() {
             let command: Vec<&str> = [program].into_iter().chain(words.split(' ')).collect();
             run_in_netns(&scratch, &command)
         };
-        let rules = || run("-S DOCKER-USER").lines().skip(1).map(str::to_owned).collect::<Vec<_>>();
+        let rules = || run("-S FORWARD").lines().skip(1).map(str::to_owned).collect::<Vec<_>>();
         let drops = |kernel: &mut Kernel| {
             !obstacles(kernel.foreign_chains().unwrap(), &[pods.parse::<Cidr>().unwrap().into()]).is_empty()
         };
@@ -60,14 +59,13 @@ fn docker_user_rule_is_added_once_and_restored() {
         run("-I FORWARD -j DOCKER-USER");
         assert!(drops(&mut kernel));
         repair(&mut kernel, "a new chain");
-        assert_eq!(rules(), [RULE, "-A DOCKER-USER -j RETURN"]);
+        assert_eq!(rules(), ["-A FORWARD -j DOCKER-USER", RULE]);
         assert!(!drops(&mut kernel));
         assert!(has_marks(&scratch));
 
-        run("-F DOCKER-USER");
+        run("-F FORWARD");
+        run("-A FORWARD -j DOCKER-USER");
         repair(&mut kernel, "a flushed chain");
-        assert_eq!(rules(), [RULE]);
-        // The user's own rules are kept, and may precede Tartan's.
         run(&format!("-I DOCKER-USER -s {pods} -j DROP"));
         assert!(kernel.poll_events().ruleset_stale);
         assert_eq!(found(&mut kernel), ruleset());
@@ -80,7 +78,7 @@ fn docker_user_rule_is_added_once_and_restored() {
     let mut next = scratch.kernel();
     let damaged = found(&mut next);
     apply_ok(&mut next, &[change(&damaged, &ruleset())]);
-    let count = |program: &str| run_in_netns(&scratch, &[program, "-S", "DOCKER-USER"]).matches(RULE).count();
+    let count = |program: &str| run_in_netns(&scratch, &[program, "-S", "FORWARD"]).matches(RULE).count();
     assert_eq!(PROGRAMS.map(|(program, _)| count(program)), [1, 1]);
     apply_ok(&mut next, &[remove(ruleset())]);
     assert_eq!(PROGRAMS.map(|(program, _)| count(program)), [0, 0]);
@@ -104,19 +102,20 @@ fn marking_chain_is_removed_with_docker_chain() {
 fn uninstall_removes_the_rule() {
     let (scratch, folder) = (Scratch::new(), tempfile::tempdir().unwrap());
     run_in_netns(&scratch, &["iptables-nft", "-N", "DOCKER-USER"]);
+    run_in_netns(&scratch, &["iptables-nft", "-A", "FORWARD", "-j", "DOCKER-USER"]);
     apply_ok(&mut scratch.kernel(), &[create(ruleset())]);
     let pins = || Pins::new(folder.path(), None);
     let mut remains = netns::run_in(scratch.fd(), || Leftovers::open(pins())).unwrap().unwrap();
     let all = remains.find().unwrap();
     let names: Vec<String> = all.iter().map(ToString::to_string).collect();
-    assert!(names.contains(&"rule in chain DOCKER-USER of table ip filter".to_owned()), "{names:?}");
+    assert!(names.contains(&"rule in chain FORWARD of table ip filter".to_owned()), "{names:?}");
     assert!(remains.remove(&all).iter().all(Result::is_ok));
     assert_eq!(remains.find().unwrap(), []);
-    assert_eq!(run_in_netns(&scratch, &["iptables-nft", "-S", "DOCKER-USER"]), "-N DOCKER-USER\n");
+    assert!(!run_in_netns(&scratch, &["iptables-nft", "-S"]).contains("tartan"));
 }
 
 #[test]
-fn docker_user_rules_move_the_rule_behind_those_of_docker() {
+fn the_rule_moves_after_those_of_docker() {
     for (program, _) in PROGRAMS {
         let scratch = Scratch::new();
         let mut kernel = scratch.kernel();
@@ -127,23 +126,18 @@ fn docker_user_rules_move_the_rule_behind_those_of_docker() {
         for target in ["DOCKER-USER", "DOCKER", "DROP"] {
             run(&format!("-A FORWARD -j {target}"));
         }
+        // Earlier releases put the rule here, where it bypasses the administrator's.
+        run(&RULE.replace("-A FORWARD", "-I DOCKER-USER"));
         apply_ok(&mut kernel, &[create(ruleset())]);
-        let bypassed = bypassed_rules(kernel.foreign_chains().unwrap());
-        assert!(
-            matches!(&bypassed[..], [rule] if rule.to_string().starts_with("rule 2 in chain DOCKER-USER"))
-        );
-
-        let new = Row::Ruleset(Ruleset::of(Parts::default()));
-        apply_ok(&mut kernel, &[change(&ruleset(), &new)]);
         kernel.poll_events();
-        assert_eq!(run("-S FORWARD 3").trim(), RULE.replace("DOCKER-USER", "FORWARD"));
-        assert_eq!(bypassed_rules(kernel.foreign_chains().unwrap()), []);
+        assert_eq!(run("-S FORWARD 3").trim(), RULE);
+        assert_eq!(run("-S").matches("tartan").count(), 1);
         // A script has moved the jump behind Tartan's rule.
         run("-D FORWARD 1");
         run("-I FORWARD 3 -j DOCKER-USER");
         assert!(kernel.poll_events().ruleset_stale);
         let damaged = found(&mut kernel);
-        apply_ok(&mut kernel, &[change(&damaged, &new)]);
+        apply_ok(&mut kernel, &[change(&damaged, &ruleset())]);
         assert_eq!(run("-S FORWARD 2").trim(), "-A FORWARD -j DOCKER-USER");
         assert_eq!(run("-S").matches("tartan").count(), 1);
     }

@@ -1,7 +1,8 @@
 //! Lets the receiver of a watch close it while the changes arrive by another way, and resume it without a new list.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// The switch that pauses and resumes a watch (see [`Resource::paused_by`](crate::Resource::paused_by)). Clones refer to the
@@ -33,18 +34,18 @@ pub(super) struct Resumption {
 impl Pause {
     /// Closes the watch. Call this only while handling its [`Event::Progress`](crate::Event::Progress).
     pub fn begin(&self) {
-        *self.state() = State::Paused;
+        *self.0.state.lock() = State::Paused;
     }
 
     /// Resumes the watch after the resource version `version`, or with a new list of all objects. `names` has the objects that
     /// the receiver knows by now. While handling `Progress`, this also restarts a watch that is not paused.
     pub fn end(&self, version: Option<u64>, names: Vec<String>) {
-        *self.state() = State::Resuming(Resumption { version, names });
+        *self.0.state.lock() = State::Resuming(Resumption { version, names });
         self.0.resumed.notify_one();
     }
 
     pub(super) fn has_begun(&self) -> bool {
-        !matches!(*self.state(), State::Running)
+        !matches!(*self.0.state.lock(), State::Running)
     }
 
     /// Waits until the pause ends. Cancel-safe.
@@ -58,7 +59,7 @@ impl Pause {
     }
 
     fn take_resumption(&self) -> Option<Resumption> {
-        let mut state = self.state();
+        let mut state = self.0.state.lock();
         match std::mem::take(&mut *state) {
             State::Resuming(resumption) => Some(resumption),
             other => {
@@ -66,9 +67,5 @@ impl Pause {
                 None
             }
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

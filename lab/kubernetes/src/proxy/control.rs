@@ -1,10 +1,10 @@
 //! The proxy's control socket, and the state that all of its connections share.
 
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
@@ -35,16 +35,16 @@ impl ControlState {
 
     /// Records a request, and returns the faults that apply to its path.
     pub(super) fn receive(&self, method: &str, path: &str) -> Faults {
-        let mut seen = lock(&self.seen);
+        let mut seen = self.seen.lock();
         if seen.len() < MAX_SEEN {
             seen.push(Seen { method: method.into(), path: path.into(), at: self.start.elapsed() });
         }
-        let faults = lock(&self.faults);
+        let faults = self.faults.lock();
         if path.contains(&faults.only) { faults.clone() } else { Faults::default() }
     }
 
     pub(super) fn is_away(&self) -> bool {
-        lock(&self.faults).is_away
+        self.faults.lock().is_away
     }
 
     /// Returns a receiver that notifies a connection when it must close.
@@ -69,9 +69,9 @@ impl ControlState {
         let mut line = String::new();
         stream.read_line(&mut line).await?;
         let order: ControlCommand = serde_json::from_str(&line)?;
-        let seen = std::mem::take(&mut *lock(&self.seen));
+        let seen = std::mem::take(&mut *self.seen.lock());
         if let Some(faults) = order.faults {
-            *lock(&self.faults) = faults;
+            *self.faults.lock() = faults;
         }
         if order.hangs_up {
             self.hang_up.send_modify(|count| *count += 1);
@@ -79,8 +79,4 @@ impl ControlState {
         stream.write_all(format!("{}\n", serde_json::to_string(&seen)?).as_bytes()).await?;
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

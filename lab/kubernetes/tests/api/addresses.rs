@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
 use tartan_model::Cidr;
-use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
-use tartan_scenarios::{EarlierBuild, Lab, programs, wait_until};
+use tartan_scenarios::fill::{Fill, ONE_BLOCK};
+use tartan_scenarios::{Lab, programs, wait_until};
 
 use crate::stage::{SYNC_TIMEOUT, answers, netns, on_newest, wait_until_full};
 
@@ -55,66 +55,6 @@ fn three_nodes_fill_one_block() {
         let add = |node: &str, pod: &str| agents.add_pod(node, pod, &[]).is_ok();
         let kills = Fill { lab: &lab, nodes: &nodes, add: &add }.check(0);
         println!("{kills} agents were killed");
-    });
-}
-
-/// The older agent cannot borrow addresses from another node's block, and must not assign an address that is in use.
-#[test]
-#[ignore = "minutes: cargo xtask soak"]
-fn three_nodes_fill_one_block_alongside_an_older_agent() {
-    let Some(old) = EarlierBuild::FourPresets.programs() else { return };
-    on_newest("mixed", &[&[], &[], &[], &[]], &["preset=calico", ONE_BLOCK], |agents| {
-        let lab = Lab::borrowed(&agents.name().to_string());
-        let add = |node: &str, pod: &str| agents.add_pod(node, pod, &[]).is_ok();
-        fill_beside_older_agent(&lab, old.as_path(), &add);
-    });
-}
-
-#[test]
-#[ignore = "minutes: cargo xtask soak"]
-fn older_agents_run_in_new_networks_of_each_preset() {
-    let Some((first, second)) = EarlierBuild::FourPresets.programs().zip(EarlierBuild::Release0_2.programs())
-    else {
-        return;
-    };
-    for settings in
-        [&["preset=flannel"][..], &[], &["preset=calico"], &["preset=weave", "encryption=preferred"]]
-    {
-        on_newest(
-            "older",
-            &[&["10.244.1.0/24"], &["10.244.2.0/24"], &["10.244.3.0/24"]],
-            settings,
-            |agents| {
-                let lab = Lab::borrowed(&agents.name().to_string());
-                if settings.contains(&"preset=weave") {
-                    require_encryption(agents, &lab);
-                }
-                for (node, folder) in [("n1", first.as_path()), ("n2", &second), ("n3", &programs())] {
-                    lab.restart_agent_of(folder, node);
-                    agents.add_pod(node, &format!("on-{node}"), &[]).unwrap();
-                }
-                wait_until_full(agents);
-            },
-        );
-    }
-}
-
-/// Gives the agents a shared password and sets `encryption: required`, the default of the `weave` preset. The network cannot
-/// start with that default, because the agents start without a password.
-fn require_encryption(agents: &Agents, lab: &Lab) {
-    let file = lab.file("n1", "shared-password");
-    run(std::process::Command::new(programs().join("tartan")).args(["encryption", "password"]).arg(&file))
-        .unwrap();
-    for node in ["n1", "n2", "n3"] {
-        lab.configure(node, &format!("password_file = \"{}\"", file.display()));
-    }
-    crate::changes::edit(agents, &json!({"encryption": "required"}));
-    wait_until("the network requires encryption", SYNC_TIMEOUT, || {
-        list(agents, "clusternetworks")[0]["status"]["conditions"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .all(|it| it["status"] == "True")
     });
 }
 

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, TOKENS, run};
 use tartan_objects::apiserver::ID_LABEL;
-use tartan_scenarios::{EarlierBuild, Lab, figures, inside, metrics, programs, wait_until};
+use tartan_scenarios::{Lab, figures, inside, metrics, previous_release, programs, wait_until};
 use tartan_store_kube::{KubeClient, KubeConfig, Resource};
 
 use crate::answers::only_from;
@@ -319,7 +319,7 @@ fn agents_follow_the_feed_and_bypass_it_while_it_is_frozen() {
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn agents_recover_from_each_failure_beside_an_older_agent() {
-    let Some(older) = EarlierBuild::Release0_3.programs() else { return };
+    let Some(older) = previous_release::programs() else { return };
     on_newest("feed-soak", &RANGES, &[], |agents| {
         let mut feed = Feed::start(agents);
         feed.lab.end_agent("n3", Signal::SIGTERM);

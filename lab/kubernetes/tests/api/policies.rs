@@ -267,7 +267,7 @@ fn stored_definitions(plurals: &[&str]) -> Vec<Value> {
 
 #[test]
 fn stored_objects_have_the_meaning_that_felix_gives_them() {
-    on_newest("stored", &RANGES, &["missingPolicyTypes=both"], |agents| {
+    on_newest("stored", &RANGES, &[], |agents| {
         agents.write(&stored_definitions(&["globalnetworkpolicies", "globalnetworksets"])).unwrap();
         let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
         let friend = agents.add_pod("n2", "friend", &[]).unwrap().addresses[0];
@@ -301,19 +301,18 @@ fn stored_objects_have_the_meaning_that_felix_gives_them() {
         });
         let lab = Lab::borrowed(&agents.name().to_string());
         let types = || lab.ask("n1", &["get", "globalnetworkpolicy", "m"]).to_string();
-        let is_reported = || lab.status("n1")["conditions"].to_string().contains("PolicyTypesMissing");
-        assert!(types().contains(r#""types":["Ingress","Egress"]"#) && !is_reported(), "{}", types());
+        assert!(types().contains(r#""types":["Ingress","Egress"]"#), "{}", types());
 
-        let set_setting = |value: Value| {
-            let patch = json!({"spec": {"missingPolicyTypes": value}}).to_string();
-            let words = ["patch", "clusternetwork", "default", "--type=merge", "--patch", &patch];
-            run(&mut agents.control().kubectl(&words)).unwrap();
-        };
-        set_setting(Value::Null);
-        wait_until("an older network keeps its meaning", SYNC_TIMEOUT, || verdicts() == [true, false, true]);
-        assert!(types().contains(r#""types":["Ingress"]"#) && is_reported(), "{}", types());
-        set_setting("fromRules".into());
-        wait_until("the setting ends the warning", SYNC_TIMEOUT, || !is_reported());
+        // Neither a further network nor the retired value changes what a policy means.
+        let spec = json!({"preset": "canal", "pools": [{"cidr": "10.77.0.0/16"}], "vxlan": {"vni": 7}});
+        crate::changes::edit(agents, &json!({"missingPolicyTypes": "fromRules"}));
+        let mut second = crate::stage::network(&spec);
+        second["metadata"]["name"] = "second".into();
+        agents.write(&[second]).unwrap();
+        wait_until("n1 has a block of the second network", SYNC_TIMEOUT, || {
+            lab.blocks("n1", "n1").iter().any(|block| block.starts_with("10.77."))
+        });
+        assert_eq!(verdicts(), [true, false, false]);
     });
 }
 

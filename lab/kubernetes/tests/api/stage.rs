@@ -2,11 +2,14 @@
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, Cache, Release, Setup};
 use tartan_netlab::matrix::{self, Protocol, Question};
-use tartan_scenarios::{Lab, inside, lock, wait_until};
+use tartan_scenarios::{Lab, inside, lock, programs, wait_until};
 
 /// Timeout for the reply to one datagram, and (below) the number of attempts. On a busy machine a single reply may be late.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(50);
@@ -78,4 +81,37 @@ pub(crate) fn wait_for_condition(lab: &Lab, node: &str, code: &str) -> (bool, St
         !found.1.is_empty()
     });
     found
+}
+
+/// Restarts the agents of these nodes with a shared password.
+pub(crate) fn share_password(lab: &Lab, nodes: &[&str]) {
+    let file = lab.file("n1", "shared-password");
+    let mut tartan = Command::new(programs().join("tartan"));
+    tartan_kubernetes::run(tartan.args(["encryption", "password"]).arg(&file)).unwrap();
+    for node in nodes {
+        lab.configure(node, &format!("password_file = \"{}\"", file.display()));
+    }
+}
+
+/// Returns the ClusterNetwork `default`.
+pub(crate) fn network(spec: &Value) -> Value {
+    json!({"apiVersion": "tartan.dev/v1alpha1", "kind": "ClusterNetwork", "metadata": {"name": "default"}, "spec": spec})
+}
+
+/// Stops the agents, deletes all of Tartan's objects, calls `create`, and starts the agents again. No pod may exist.
+pub(crate) fn replace_network(agents: &Agents, nodes: &[&str], create: impl FnOnce()) {
+    let lab = Lab::borrowed(&agents.name().to_string());
+    for node in nodes {
+        lab.end_agent(node, Signal::SIGTERM);
+    }
+    delete_tartans_objects(agents);
+    create();
+    for node in nodes {
+        lab.start_agent_of(agents.programs(), node);
+    }
+}
+
+pub(crate) fn delete_tartans_objects(agents: &Agents) {
+    let kinds = "clusternetworks,nodestates,nodeendpoints,addressblocks";
+    tartan_kubernetes::run(&mut agents.control().kubectl(&["delete", kinds, "--all"])).unwrap();
 }

@@ -156,7 +156,7 @@ impl Shared {
     pub(crate) fn create_password(&self) {
         let file = self.control().folder().join("password");
         let mut command = std::process::Command::new(tartan_kubernetes::programs().unwrap().join("tartan"));
-        tartan_kubernetes::run(command.args(["mesh", "password"]).arg(&file)).unwrap();
+        tartan_kubernetes::run(command.args(["encryption", "password"]).arg(&file)).unwrap();
         let from = format!("--from-file={}", file.display());
         self.ok(&["--namespace", NAMESPACE, "create", "secret", "generic", "encryption", &from]);
     }

@@ -1,20 +1,21 @@
-//! Tests upgrading from the manifest of commit 24696540, and rolling back to it.
+//! Tests upgrading from the manifest of the previous release, and rolling back to it.
 
 use std::process::Command;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tartan_kubernetes::{Families, Options, RunningPod, run};
-use tartan_scenarios::{EarlierBuild, Probe, wait_until};
+use tartan_scenarios::{Probe, previous_release, wait_until};
 
 use crate::common::{Shared, WAIT_TIMEOUT, ask};
 
+const IMAGE: &str = "tartan:previous";
 const FLAGS: [&str; 2] = ["--preset", "canal"];
 const ENCRYPTED: [&str; 4] = ["--preset", "canal", "--set", "encryption=required"];
 
 /// Returns a cluster in which Tartan is not installed, and whose nodes have the image of the earlier version.
 fn cluster() -> Option<Shared> {
-    let image = EarlierBuild::Release0_2.image()?;
+    let image = previous_release::image()?;
     let cluster = Shared::bare(Options { family: Families::Dual, ..Options::default() })?;
     cluster.all_nodes().iter().for_each(|node| node.import(&image).unwrap());
     Some(cluster)
@@ -22,12 +23,14 @@ fn cluster() -> Option<Shared> {
 
 /// Applies the earlier manifest, and waits until all agents run the earlier image.
 fn install_earlier(cluster: &Shared, flags: &[&str]) {
-    let program = EarlierBuild::Release0_2.programs().unwrap().join("tartan");
-    cluster.apply(&run(Command::new(program).arg("manifest").args(flags)).unwrap()).unwrap();
+    let program = previous_release::programs().unwrap().join("tartan");
+    let manifest =
+        run(Command::new(program).args(["manifest", "--set", &format!("image={IMAGE}")]).args(flags));
+    cluster.apply(&manifest.unwrap()).unwrap();
     cluster.wait_for_network().unwrap();
     let images = "--output=jsonpath={.items[*].spec.containers[0].image}";
     let images = cluster.ok(&["get", "pods", "--namespace=tartan-system", images]);
-    assert_eq!(images.split_whitespace().collect::<Vec<_>>(), ["tartan:0.2.0"; 3]);
+    assert_eq!(images.split_whitespace().collect::<Vec<_>>(), [IMAGE; 3]);
 }
 
 #[track_caller]
@@ -69,7 +72,6 @@ fn an_upgrade_and_a_rollback_lose_no_packet_and_keep_policies() {
     cluster.installed(&FLAGS);
     cluster.wait_until_healthy_cluster();
     check("upgraded@n2");
-    // The admission policy stays, because `kubectl apply` deletes nothing.
     install_earlier(&cluster, &FLAGS);
     check("rolled-back@n2");
     cluster.installed(&FLAGS);
@@ -98,7 +100,7 @@ fn an_encrypted_network_keeps_its_password() {
     let pods = cluster.namespace("encrypted");
     let [one, two] = <[_; 2]>::try_from(pods.pods(&["one@n1", "two@n2"])).unwrap();
     let network = cluster.network();
-    assert_eq!(network["authentication"], Value::Null);
+    assert_eq!(network["authentication"], "password");
     two.answer().unwrap();
     wait_until_connected(&one, &two);
 

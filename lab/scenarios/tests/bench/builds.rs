@@ -13,7 +13,7 @@ use tartan_scenarios::figures::{cpu, quantile, resident_kib};
 use tartan_scenarios::traffic::Way;
 use tartan_scenarios::{CROWD_POOLS, Lab, lock, policies, programs};
 
-use crate::release::Node;
+use crate::plugin_times::Node;
 
 const ROUNDS: usize = 15;
 const PEERS: usize = 5_000;

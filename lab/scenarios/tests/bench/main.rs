@@ -13,7 +13,7 @@ mod builds;
 mod handshakes;
 mod large_mesh;
 mod members;
-mod release;
+mod plugin_times;
 #[path = "../envoy/service_mesh.rs"]
 #[allow(dead_code, reason = "most of the module is used only by the Envoy tests")]
 mod service_mesh;

@@ -1,8 +1,7 @@
 //! Tests of pods that borrow addresses from other nodes' blocks, and of very small blocks.
 
-use tartan_model::Cidr;
-use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
-use tartan_scenarios::{EarlierBuild, Lab, policies, programs, wait_until};
+use tartan_scenarios::fill::{Fill, ONE_BLOCK};
+use tartan_scenarios::{Lab, policies, programs, wait_until};
 
 use crate::{WAIT_TIMEOUT, caller, put, up};
 
@@ -45,77 +44,6 @@ fn three_nodes_fill_one_block_with_many_seeds() {
     (1..=10).for_each(fill_on_etcd);
 }
 
-/// An older agent does not lend its addresses, but it routes the addresses that other nodes have borrowed.
-#[test]
-fn older_agents_do_not_lend() {
-    let Some(old) = EarlierBuild::FourPresets.programs() else { return };
-    let lab = up("--store etcd --nodes 3 --pods 1 --set pools=[{\"cidr\":\"10.9.0.0/26\",\"blockSize\":28}]");
-    wait_for_blocks(&lab, 3);
-    lab.restart_agent_of(old.as_path(), "n3");
-    let tenth = |node: &str| {
-        let block: Cidr = lab.blocks("n1", node)[0].parse().unwrap();
-        block.nth(10).unwrap().to_string()
-    };
-    let (of_new, of_old) = (tenth("n1"), tenth("n3"));
-    fix_address(&lab, "lent", &of_new);
-    fix_address(&lab, "withheld", &of_old);
-    lab.lab(&["pod", "add", "lent", "--node", "n2"]).ok();
-    let refused = lab.lab(&["pod", "add", "withheld", "--node", "n2"]);
-    assert!(refused.code != 0 && refused.stderr.contains("a block of node n3"), "{refused:?}");
-    // A disabled pool that overlaps the underlay is rejected, because the older agent would stop serving the network.
-    let file = lab.file("n1", "pool.yaml");
-    let spec = "{cidr: 172.30.0.0/16, disabled: true}";
-    std::fs::write(
-        &file,
-        format!(
-            "{{apiVersion: projectcalico.org/v3, kind: IPPool, metadata: {{name: nodes}}, spec: {spec}}}"
-        ),
-    )
-    .unwrap();
-    let refused = lab.verb("n1", &["apply", "-f", file.to_str().unwrap()]);
-    assert!(refused.code == 2 && refused.stderr.contains("the release on n3"), "{refused:?}");
-    lab.full_within(WAIT_TIMEOUT);
-    lab.assert_full(4, &[]);
-}
-
-#[test]
-fn loans_that_an_older_agent_can_misuse_are_reported() {
-    let Some(old) = EarlierBuild::FourPresets.programs() else { return };
-    let lab = up("--store etcd --nodes 3 --pods 0 --set pools=[{\"cidr\":\"10.9.0.0/26\",\"blockSize\":28}]");
-    wait_for_blocks(&lab, 3);
-    let mut nodes = ["n1", "n2", "n3"];
-    nodes.sort_by_key(|node| lab.blocks("n1", node)[0].parse::<Cidr>().unwrap());
-    let [lender, borrower, third] = nodes;
-    let address = lab.blocks("n1", lender)[0].parse::<Cidr>().unwrap().nth(10).unwrap();
-    fix_address(&lab, "lent", &address.to_string());
-    lab.lab(&["pod", "add", "lent", "--node", borrower]).ok();
-    let warning = || {
-        let status = lab.status(borrower);
-        let mut conditions = status["conditions"].as_array().unwrap().iter();
-        conditions.find(|it| it["code"] == "BorrowedAddressUnprotected").map(|it| it["message"].to_string())
-    };
-    let warns_of = |node: &str, effect: &str| {
-        warning().is_some_and(|text| [node, effect, &address.to_string()].iter().all(|it| text.contains(it)))
-    };
-    assert_eq!(warning(), None);
-    lab.restart_agent_of(old.as_path(), lender);
-    wait_until("the borrower names the lender", WAIT_TIMEOUT, || warns_of(lender, "reassign"));
-    lab.restart_agent_of(&programs(), lender);
-    wait_until("the upgrade ends the warning", WAIT_TIMEOUT, || warning().is_none());
-
-    lab.restart_agent_of(old.as_path(), third);
-    let host = format!(
-        "{{apiVersion: projectcalico.org/v3, kind: HostEndpoint, metadata: {{name: host}},
-          spec: {{node: {borrower}, interfaceName: '*', profiles: [projectcalico-default-allow]}}}}"
-    );
-    let file = lab.file(borrower, "host.yaml");
-    std::fs::write(&file, host).unwrap();
-    lab.verb(borrower, &["apply", "-f", file.to_str().unwrap()]).ok();
-    wait_until("the borrower names the third node", WAIT_TIMEOUT, || warns_of(third, "host endpoints"));
-    lab.lab(&["pod", "rm", "lent"]).ok();
-    wait_until("returning the address ends the warning", WAIT_TIMEOUT, || warning().is_none());
-}
-
 #[test]
 fn a_full_pool_does_not_keep_a_policy_from_being_confirmed() {
     let lab = up("--nodes 1 --pods 0 --set pools=[{\"cidr\":\"10.9.0.0/28\",\"blockSize\":28}]");
@@ -127,15 +55,6 @@ fn a_full_pool_does_not_keep_a_policy_from_being_confirmed() {
     assert!(passes());
     put(&lab, "GlobalNetworkPolicy", "closed", "{namespaceSelector: all(), ingress: [{action: Deny}]}");
     assert!(!passes());
-}
-
-/// The older agent cannot borrow, and must not take an address that is in use.
-#[test]
-#[ignore = "minutes: cargo xtask soak"]
-fn three_nodes_fill_one_block_beside_an_older_agent() {
-    let Some(old) = EarlierBuild::FourPresets.programs() else { return };
-    let lab = one_block("4");
-    fill_beside_older_agent(&lab, old.as_path(), &|node, pod| add_pod(&lab, node, pod));
 }
 
 fn fix_address(lab: &Lab, pod: &str, addresses: &str) {

@@ -127,7 +127,6 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "tartan_repairs_total",
         "tartan_kernel_notices_total",
         "tartan_event_loop_tick_duration_seconds_count",
-        "tartan_ring_turn_duration_seconds_count",
         "tartan_store_operations_total",
         "tartan_denied_packets_total",
         "tartan_policy_denied_packets_total",

@@ -34,11 +34,4 @@ fn lists_are_complete_and_mistakes_get_a_suggestion() {
     assert_has(&on_n1(&lab, "get netpols"), 2, &["did you mean netpol?"]);
     assert_has(&on_n1(&lab, "explain clint web:80"), 2, &["did you mean", "client"]);
     assert_has(&lab.verb("n9", &["status"]), 2, &["no node n9", "did you mean"]);
-
-    // The JSON output has the field names that the tables use, in addition to the older names.
-    eventually(&lab, "peers", 0, &["reachable"]);
-    let peer = &lab.ask("n1", &["peers"])[0];
-    assert_eq!((&peer["encrypted"], &peer["rejected_paths"]), (&peer["sealed"], &peer["blocked"]));
-    assert_eq!((&peer["reachable"], &peer["health"]), (&true.into(), &"works".into()));
-    assert_eq!(lab.status("n1")["guarded_by"], "bpf");
 }

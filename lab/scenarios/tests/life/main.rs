@@ -9,11 +9,11 @@
 )]
 
 mod clock;
+mod defaults;
 mod disk;
 mod harness;
 mod limits;
 mod lost;
-mod recording;
 mod stored;
 mod storm;
 mod upgrade;

@@ -1,81 +1,168 @@
-//! Tests that agents can open the state written by commit 54023dff, with every preset and every store except Kubernetes.
+//! Tests that agents open the state that each release has stored, with every preset and every store except Kubernetes.
 //!
-//! Each directory in `stored-54023dff` holds what two agents left after SIGKILL, and what they answered just before. The keys
-//! and the password in it belong to a lab that no longer exists. To record another build, run `record` with the clock set
-//! back by a month, so that the tests do not change when the mesh's retention periods end:
-//!
-//! ```sh
-//! TARTAN_RECORD_PROGRAMS=DIR TARTAN_RECORD_TO=DIR FAKETIME=-30d FAKETIME_DONT_FAKE_MONOTONIC=1 \
-//!     LD_PRELOAD=/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1 TEST_PROGRAM --ignored stored::record
-//! ```
+//! Each directory in `recordings/RELEASE` holds what two agents left after SIGKILL, and what they answered just before.
+//! "Releases" in CONTRIBUTING.md has the command that records a release.
 
 use std::fs;
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
-use serde_json::{Map, Value};
-use tartan_kernel::netns;
-use tartan_scenarios::policies::add_pods;
-use tartan_scenarios::{Lab, Place, holds_within, programs, wait_until};
+use serde_json::{Value, json};
+use tartan_model::Cidr;
+use tartan_scenarios::policies::{add_pods, apply};
+use tartan_scenarios::recording::{Recording, Store, recorded_release, reserve_lab};
+use tartan_scenarios::{Lab, Place, programs, wait_until};
 
-use crate::recording::Recording;
-
-const NODES: [&str; 2] = ["n1", "n2"];
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The version of a release, as its three numbers.
+type Release = [u32; 3];
 
 /// A recorded combination of preset and store.
 struct Setup {
+    name: &'static str,
     preset: &'static str,
-    store: &'static str,
-    /// The files in `stored-objects` that were applied.
-    objects: &'static [&'static str],
+    store: Store,
+    /// The files in `stored-objects` that were applied, each with the first release that has its kinds.
+    objects: &'static [(Release, &'static str)],
+    /// The settings of the network, each with the first release that has it. A later value replaces an earlier one.
+    settings: &'static [(Release, &'static str)],
 }
 
-const FLANNEL_SQLITE: Setup = Setup { preset: "flannel", store: "sqlite", objects: &["workloads"] };
-const CANAL_ETCD: Setup = Setup { preset: "canal", store: "etcd", objects: &["workloads", "policies"] };
-const CALICO_SQLITE: Setup =
-    Setup { preset: "calico", store: "sqlite", objects: &["workloads", "policies", "routing"] };
-const CALICO_ETCD: Setup = Setup { store: "etcd", ..CALICO_SQLITE };
-const WEAVE_GOSSIP: Setup = Setup { preset: "weave", store: "gossip", objects: &["workloads", "policies"] };
+const WORKLOADS: (Release, &str) = ([0, 2, 0], "workloads");
+const POLICIES: (Release, &str) = ([0, 2, 0], "policies");
+
+/// A value other than the default for every key that a release up to 0.4.0 stored in a separate entry.
+const EVERY_KEY: &[(Release, &str)] = &[
+    // WireGuard needs routed pods.
+    ([0, 2, 0], "attachment=routed"),
+    ([0, 2, 0], "encryption=required"),
+    ([0, 2, 0], r#"paths=["vxlan","sleeve"]"#),
+    ([0, 2, 0], "egressToNode=allow"),
+    ([0, 2, 0], "serviceMesh=true"),
+    ([0, 3, 0], "authentication=nodeKeys"),
+    ([0, 3, 0], r#"paths=["wireguard","vxlan","sleeve"]"#),
+    ([0, 3, 0], "wireguardFallback=false"),
+    ([0, 3, 0], "fastPath=off"),
+    ([0, 3, 0], "flowLog=false"),
+    ([0, 3, 0], "nodeSourceAddress=uplink"),
+    ([0, 3, 0], "services=true"),
+    ([0, 3, 0], r#"serviceRanges=["10.99.0.0/24","fd00:99::/112"]"#),
+    ([0, 3, 0], r#"trustedResolvers=["192.0.2.53"]"#),
+    ([0, 3, 0], "lookupGraceSeconds=45"),
+    ([0, 4, 0], "lookupRenewal=false"),
+    ([0, 4, 0], "missingPolicyTypes=fromRules"),
+    ([0, 4, 0], "announceOnAllInterfaces=false"),
+    ([0, 4, 0], "dockerUserRules=false"),
+    ([0, 4, 0], "ignorePodCIDRs=true"),
+];
+
+const FLANNEL_SQLITE: Setup = Setup {
+    name: "flannel-sqlite",
+    preset: "flannel",
+    store: Store::Sqlite,
+    objects: &[WORKLOADS],
+    settings: &[],
+};
+const CANAL_ETCD: Setup = Setup {
+    name: "canal-etcd",
+    preset: "canal",
+    store: Store::Etcd,
+    objects: &[([0, 1, 0], "first-release"), WORKLOADS, POLICIES, ([0, 4, 0], "gateway")],
+    settings: &[],
+};
+const CALICO_SQLITE: Setup = Setup {
+    name: "calico-sqlite",
+    preset: "calico",
+    store: Store::Sqlite,
+    objects: &[WORKLOADS, POLICIES, ([0, 2, 0], "routing")],
+    settings: &[],
+};
+const CALICO_ETCD: Setup = Setup { name: "calico-etcd", store: Store::Etcd, ..CALICO_SQLITE };
+const WEAVE_GOSSIP: Setup = Setup {
+    name: "weave-gossip",
+    preset: "weave",
+    store: Store::Gossip,
+    objects: &[WORKLOADS, POLICIES],
+    settings: &[],
+};
+/// One pod has an address from the other node's block.
+const BORROWED_ETCD: Setup = Setup {
+    name: "borrowed-etcd",
+    objects: &[([0, 3, 0], "workloads"), ([0, 3, 0], "policies")],
+    ..CALICO_ETCD
+};
+const EVERY_KEY_ETCD: Setup =
+    Setup { name: "every-key-etcd", store: Store::Etcd, settings: EVERY_KEY, ..WEAVE_GOSSIP };
+const EVERY_KEY_GOSSIP: Setup = Setup { name: "every-key-gossip", store: Store::Gossip, ..EVERY_KEY_ETCD };
 
 impl Setup {
-    fn name(&self) -> String {
-        format!("{}-{}", self.preset, self.store)
+    fn lab_name(&self) -> String {
+        format!("t-stored-{}", self.name)
     }
 
-    fn uses_etcd(&self) -> bool {
-        self.store == "etcd"
-    }
-
-    fn object_files(&self) -> impl Iterator<Item = PathBuf> {
-        self.objects.iter().map(|name| test_directory().join(format!("stored-objects/{name}.yaml")))
-    }
-
-    /// Starts the lab for this setup. Its name is always the same, because the nodes derive their machine IDs from it.
-    fn lab(&self, programs: &Path) -> Lab {
-        let options = ["--preset", self.preset, "--store", self.store, "--family", "dual"];
-        let options = [options.as_slice(), &["--nodes", "2", "--pods", "0"]].concat();
-        Lab::named(programs, &format!("t-stored-{}", self.name()), &options)
-    }
-
-    /// Returns the node and the arguments of each query whose answer is recorded.
-    fn queries(&self) -> Vec<String> {
-        let mut queries = vec!["n2 get clusternetwork".to_owned()];
-        for node in NODES {
-            queries.extend(["nodes", "ipam", "endpoints"].map(|verb| format!("{node} {verb}")));
+    fn lab(&self, settings: &[&str]) -> Lab {
+        let store = format!("{:?}", self.store).to_lowercase();
+        let mut options = vec!["--preset", self.preset, "--store", &store];
+        options.extend(["--family", "dual", "--nodes", "2", "--pods", "0"]);
+        for setting in settings {
+            options.extend(["--set", setting]);
         }
-        for file in self.object_files() {
-            let text = fs::read_to_string(file).unwrap();
-            for object in serde_saphyr::from_multiple::<Value>(&text).unwrap() {
-                let kind = object["kind"].as_str().unwrap();
-                let group = object["apiVersion"].as_str().unwrap().split_once('/');
-                let group = group.map(|(group, _)| format!(".{group}")).unwrap_or_default();
-                queries.push(format!("n2 get {kind}{group}"));
+        Lab::named(&programs(), &self.lab_name(), &options)
+    }
+
+    fn record(&self, release: Release) {
+        let objects = available(self.objects, release);
+        if objects.is_empty() {
+            return;
+        }
+        let mut settings = available(self.settings, release);
+        if self.store == Store::Gossip {
+            // A mesh cannot use node keys, and so has no WireGuard.
+            settings.retain(|setting| !setting.contains("nodeKeys") && !setting.contains("\"wireguard\""));
+        }
+        let lab = self.lab(&settings);
+        let mut queries = Vec::new();
+        for name in objects {
+            // Objects record the file that they came from, which must not be a path of the checkout.
+            let copy = lab.file("n1", &format!("{name}.yaml"));
+            fs::copy(test_directory().join(format!("stored-objects/{name}.yaml")), &copy).unwrap();
+            lab.verb("n1", &["apply", "--wait", "-f", copy.to_str().unwrap()]).ok();
+            queries.extend(queries_for(&copy, release));
+        }
+        if self.name == BORROWED_ETCD.name {
+            request_address_of_n2(&lab, "web");
+        }
+        add_pods(&lab, &["gone@n1", "web@n1", "db@n2"]);
+        lab.lab(&["pod", "rm", "gone"]).ok();
+        lab.verb("n1", &["delete", "namespace", "deleted"]).ok();
+        Recording::of_recorded_release(&test_directory().join("recordings"), self.name, self.store)
+            .save(&lab, &queries);
+    }
+
+    /// Starts the current agents on each release's recording. They must also apply the recorded policies to new pods.
+    fn assert_opens(&self) {
+        let _lock = tartan_scenarios::lock();
+        let _lab = reserve_lab(&self.lab_name());
+        for recording in
+            Recording::of_each_release(&test_directory().join("recordings"), self.name, self.store)
+        {
+            let lab = self.lab(&[]);
+            recording.restore(&lab);
+            let recorded_addresses = recording.assert_opens(&lab);
+
+            add_pods(&lab, &["client@n1", "stranger@n1", "server@n2"]);
+            for pod in ["client", "stranger", "server"] {
+                for address in lab.addresses(&format!("default/{pod}")) {
+                    assert!(!recorded_addresses.contains(&address.to_string()), "{address} is used twice");
+                }
             }
+            let [client, stranger, server] =
+                ["client", "stranger", "server"].map(|pod| Place::pod(&lab, pod));
+            wait_until("the client reaches the server", SETTLE_TIMEOUT, || client.reaches(&server, 9000));
+            let has_policy = recording.has_answer("n2 get NetworkPolicy");
+            assert_eq!(stranger.reaches(&server, 9001), !has_policy);
         }
-        queries
     }
 }
 
@@ -83,130 +170,91 @@ fn test_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/life")
 }
 
-fn answer(lab: &Lab, query: &str) -> Value {
-    let words: Vec<&str> = query.split(' ').collect();
-    lab.ask(words[0], &words[1..])
+/// Returns the items that a release has.
+fn available(items: &[(Release, &'static str)], release: Release) -> Vec<&'static str> {
+    items.iter().filter(|(first, _)| *first <= release).map(|(_, item)| *item).collect()
 }
 
-/// Returns true if `now` has every field of `recorded` with the same value. Later releases may add fields.
-fn includes(now: &Value, recorded: &Value) -> bool {
-    match (now, recorded) {
-        (Value::Object(now), Value::Object(recorded)) => recorded
-            .iter()
-            // Skip `knows`, the level of object kinds that an agent supports, because it increases with releases.
-            .filter(|(key, _)| *key != "knows")
-            .all(|(key, value)| now.get(key).is_some_and(|now| includes(now, value))),
-        (Value::Array(now), Value::Array(recorded)) => {
-            now.len() == recorded.len() && now.iter().zip(recorded).all(|(now, value)| includes(now, value))
-        }
-        _ => now == recorded,
+/// Returns a query for each kind of object in a file.
+fn queries_for(file: &Path, release: Release) -> Vec<String> {
+    let mut queries = Vec::new();
+    for object in serde_saphyr::from_multiple::<Value>(&fs::read_to_string(file).unwrap()).unwrap() {
+        let kind = object["kind"].as_str().unwrap();
+        let group = object["apiVersion"].as_str().unwrap().split_once('/');
+        // Release 0.1.0 takes no API group.
+        let group = if release < [0, 2, 0] { None } else { group };
+        let group = group.map(|(group, _)| format!(".{group}")).unwrap_or_default();
+        queries.push(format!("n2 get {kind}{group}"));
     }
+    queries
+}
+
+/// Gives a future pod fixed addresses in the blocks of n2.
+fn request_address_of_n2(lab: &Lab, pod: &str) {
+    wait_until("n2 has a block of each family", SETTLE_TIMEOUT, || lab.blocks("n1", "n2").len() == 2);
+    let tenth = |block: &String| block.parse::<Cidr>().unwrap().nth(10).unwrap();
+    let addresses: Vec<_> = lab.blocks("n1", "n2").iter().map(tenth).collect();
+    let annotations = json!({"cni.projectcalico.org/ipAddrs": json!(addresses).to_string()});
+    let metadata = json!({"name": pod, "labels": {"app": pod}, "annotations": annotations});
+    apply(lab, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata}).to_string());
 }
 
 #[test]
-#[ignore = "writes recordings; see the module's documentation"]
+#[ignore = "writes recordings; see \"Releases\" in CONTRIBUTING.md"]
 fn record() {
-    let directory = |variable: &str| PathBuf::from(std::env::var_os(variable).expect(variable));
+    let numbers: Vec<u32> = recorded_release().split('.').map(|number| number.parse().unwrap()).collect();
+    let release = Release::try_from(numbers).unwrap();
     let _lock = tartan_scenarios::lock();
-    for setup in [FLANNEL_SQLITE, CANAL_ETCD, CALICO_SQLITE, CALICO_ETCD, WEAVE_GOSSIP] {
-        let lab = setup.lab(&directory("TARTAN_RECORD_PROGRAMS"));
-        for file in setup.object_files() {
-            // Objects record the file that they came from, which must not be a path of the checkout.
-            let copy = lab.file("n1", file.file_name().unwrap().to_str().unwrap());
-            fs::copy(&file, &copy).unwrap();
-            lab.verb("n1", &["apply", "--wait", "-f", copy.to_str().unwrap()]).ok();
-        }
-        add_pods(&lab, &["gone@n1", "web@n1", "db@n2"]);
-        lab.lab(&["pod", "rm", "gone"]).ok();
-        lab.verb("n1", &["delete", "namespace", "deleted"]).ok();
-        lab.wait_until_healthy(&NODES);
-        // Lets the deletions reach the other node and its disk.
-        std::thread::sleep(Duration::from_secs(3));
-        let answers: Map<String, Value> =
-            setup.queries().into_iter().map(|query| (query.clone(), answer(&lab, &query))).collect();
-        for node in NODES {
-            lab.end_agent(node, Signal::SIGKILL);
-        }
-        let recording = Recording(directory("TARTAN_RECORD_TO").join(setup.name()));
-        recording.save(&lab, setup.uses_etcd());
-        recording.write_json("answers.json", &answers.into());
+    for setup in [
+        FLANNEL_SQLITE,
+        CANAL_ETCD,
+        CALICO_SQLITE,
+        CALICO_ETCD,
+        WEAVE_GOSSIP,
+        BORROWED_ETCD,
+        EVERY_KEY_ETCD,
+        EVERY_KEY_GOSSIP,
+    ] {
+        setup.record(release);
     }
-}
-
-/// Creates the network namespace and the links of a recorded pod, which would outlive an upgrade.
-fn recreate_pod(lab: &Lab, node: &str, pod: &Value) {
-    let [name, link, mac] = ["pod", "link", "mac"].map(|field| pod[field].as_str().unwrap());
-    let netns_name = lab.netns_name(&name.replace('/', "_"));
-    let (device, inode) = netns::id(netns::create(&netns_name).unwrap().as_fd()).unwrap();
-    let veth = format!("ip link add {link} type veth peer name eth0 address {mac} netns {netns_name}");
-    lab.on_node(node, &veth.split(' ').collect::<Vec<_>>());
-    lab.on_node(node, &["ip", "link", "set", link, "alias", &format!("tartan pod {name}"), "up"]);
-    // The kernel chooses a namespace's inode, so this is the one recorded value that has to be replaced.
-    let sql = format!(
-        "UPDATE entry SET value = CAST(json_set(CAST(value AS TEXT), '$.netns.device', {device}, '$.netns.inode', {inode}) AS BLOB)
-         WHERE key LIKE 'endpoint/%'"
-    );
-    let records = rusqlite::Connection::open(lab.file(node, "state/records.db")).unwrap();
-    assert_eq!(records.execute(&sql, []).unwrap(), 1);
-}
-
-/// Starts the current agents on a recording. They must return the recorded answers, and apply the recorded policies to new
-/// pods.
-fn assert_opens(setup: &Setup) {
-    let _lock = tartan_scenarios::lock();
-    let recording = Recording(test_directory().join("stored-54023dff").join(setup.name()));
-    let answers = recording.read_json("answers.json");
-    let lab = setup.lab(&programs());
-    for node in NODES {
-        lab.end_agent(node, Signal::SIGKILL);
-    }
-    recording.restore(&lab, setup.uses_etcd());
-    let mut recorded_addresses: Vec<Value> = Vec::new();
-    for node in NODES {
-        let pod = &answers[format!("{node} endpoints")][0];
-        recreate_pod(&lab, node, pod);
-        recorded_addresses.extend(pod["addresses"].as_array().unwrap().iter().cloned());
-        lab.start_agent(node);
-    }
-    lab.wait_until_healthy(&NODES);
-    for (query, recorded) in answers.as_object().unwrap() {
-        assert_ne!(recorded.as_array().map(Vec::len), Some(0), "{query} was recorded without an answer");
-        let is_equal = holds_within(SETTLE_TIMEOUT, || includes(&answer(&lab, query), recorded));
-        assert!(is_equal, "{query}\nnow:      {}\nrecorded: {recorded}", answer(&lab, query));
-    }
-
-    add_pods(&lab, &["client@n1", "stranger@n1", "server@n2"]);
-    for pod in ["client", "stranger", "server"] {
-        for address in lab.addresses(&format!("default/{pod}")) {
-            assert!(!recorded_addresses.contains(&address.to_string().into()), "{address} is used twice");
-        }
-    }
-    let [client, stranger, server] = ["client", "stranger", "server"].map(|pod| Place::pod(&lab, pod));
-    wait_until("the client reaches the server", SETTLE_TIMEOUT, || client.reaches(&server, 9000));
-    assert_eq!(stranger.reaches(&server, 9001), !setup.objects.contains(&"policies"));
 }
 
 #[test]
 fn flannel_state_in_sqlite_opens() {
-    assert_opens(&FLANNEL_SQLITE);
+    FLANNEL_SQLITE.assert_opens();
 }
 
 #[test]
 fn canal_state_in_etcd_opens() {
-    assert_opens(&CANAL_ETCD);
+    CANAL_ETCD.assert_opens();
 }
 
 #[test]
 fn calico_state_in_sqlite_opens() {
-    assert_opens(&CALICO_SQLITE);
+    CALICO_SQLITE.assert_opens();
 }
 
 #[test]
 fn calico_state_in_etcd_opens() {
-    assert_opens(&CALICO_ETCD);
+    CALICO_ETCD.assert_opens();
 }
 
 #[test]
 fn weave_state_in_the_mesh_opens() {
-    assert_opens(&WEAVE_GOSSIP);
+    WEAVE_GOSSIP.assert_opens();
+}
+
+#[test]
+fn borrowed_address_in_etcd_opens() {
+    BORROWED_ETCD.assert_opens();
+}
+
+#[test]
+fn separately_stored_keys_in_etcd_open() {
+    EVERY_KEY_ETCD.assert_opens();
+}
+
+#[test]
+fn separately_stored_keys_in_the_mesh_open() {
+    EVERY_KEY_GOSSIP.assert_opens();
 }

@@ -33,7 +33,7 @@ fn random_port_routers() {
         ["n2", "n3"]
             .iter()
             .map(|node| peer(&lab, "n4", node))
-            .all(|row| row["path"] == "relay" && row["reachable"] == true)
+            .all(|row| row["path"] == "relay" && row["health"] == "works")
     });
     assert_eq!(peer(&lab, "n4", "n2")["via"], "n1");
     let status = lab.verb("n4", &["status"]).stdout;

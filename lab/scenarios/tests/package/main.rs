@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tartan_docs::{Block, blocks};
-use tartan_scenarios::package::{PACKAGE, pack, pack_0_1_0};
-use tartan_scenarios::{EarlierBuild, IN_ANOTHER_ROOT, lock, programs};
+use tartan_scenarios::package::{PACKAGE, pack};
+use tartan_scenarios::{IN_ANOTHER_ROOT, lock, previous_release, programs};
 use tartan_vm::{Cache, Guest, Machine, Release};
 
 const SYSTEMD: &str = include_str!("systemd.sh");
@@ -249,18 +249,18 @@ fn the_agent_of_a_container_outlives_the_package() {
     );
 }
 
-/// Includes an upgrade from a package that contains the programs of release 0.1.0.
+/// Includes an upgrade from the package of the previous release.
 #[test]
 fn the_service_works_under_systemd() {
     let Some(cache) = cache() else { return };
-    let Some(old) = EarlierBuild::Release0_1.programs() else { return };
-    let (package, old) = (pack(&programs()), pack_0_1_0(&old));
+    let Some(old) = previous_release::programs() else { return };
+    let package = pack(&programs());
     let place = tempfile::tempdir().unwrap();
     let disk = place.path().join("disk");
     cache.copy_root(Release::Bookworm, &disk).unwrap();
     let guest = |limit| Guest {
         release: Release::Bookworm,
-        folders: vec![package.path().into(), old.path().into()],
+        folders: vec![package.path().into(), old.clone()],
         disk: Some(disk.clone()),
         card: None,
         modules: Vec::new(),
@@ -268,7 +268,7 @@ fn the_service_works_under_systemd() {
         limit,
     };
     for (step, limit) in STEPS {
-        let (package, old) = (package.path().display().to_string(), old.path().display().to_string());
+        let (package, old) = (package.path().display().to_string(), old.display().to_string());
         let command = ["sh", "-euc", SYSTEMD, "sh", step, &package, &old].map(String::from);
         let code = guest(limit).run(&cache, &command).unwrap_or_else(|error| panic!("{step}: {error:#}"));
         assert_eq!(code, 0, "{step}");

@@ -1,4 +1,4 @@
-# Runs in a virtual machine with systemd. $1 is the step to run, $2 the folder of the new package, and $3 the folder of release 0.1.0.
+# Runs in a virtual machine with systemd. $1 is the step to run, $2 the folder of the new package, and $3 that of the previous release.
 call() { # COMMAND CONTAINER
   echo '{"cniVersion":"1.0.0","name":"tartan","type":"tartan-cni"}' |
     CNI_COMMAND=$1 CNI_CONTAINERID=$2 CNI_NETNS=/run/netns/$2 CNI_IFNAME=eth0 CNI_PATH=/opt/cni/bin /opt/cni/bin/tartan-cni
@@ -35,20 +35,17 @@ reports_to_watchdog() { test "$(monotonic Watchdog)" -gt "$(monotonic ActiveEnte
 install() {
   step booted
   uplink
-  # Installs release 0.1.0, copies its CNI plugin as a user would, and creates a network.
+  # Installs the previous release, and creates a network.
   dpkg -i "$2/tartan.deb"
-  mkdir -p /opt/cni/bin /etc/tartan
-  cp /usr/lib/cni/tartan-cni /opt/cni/bin
   echo 'log = "info" # ours' >/etc/tartan/tartand.toml
-  systemctl daemon-reload
-  systemctl enable --now tartand
+  systemctl restart tartand
   wait_for test -S /run/tartan/tartand.sock
   printf 'apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\nspec: {preset: canal}\n' >/root/network.yaml
   wait_for tartan apply -f /root/network.yaml
   wait_for healthy
   add web
   add db
-  step release 0.1.0 has two pods
+  step the previous release has two pods
   # Upgrades the package while one pod pings the other 100 times a second.
   ip netns exec web ping -i 0.01 "$(address db)" >/root/ping &
   ping=$!

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use nix::sys::socket::{setsockopt, sockopt};
 use serde_json::{Value, json};
 use tartan_scenarios::policies::{add_pods, apply, entry, only_from};
-use tartan_scenarios::{EarlierBuild, Lab, Place, SeededRng, holds_within, inside, wait_until};
+use tartan_scenarios::{Lab, Place, SeededRng, holds_within, inside, previous_release, wait_until};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const SERVERS: [&str; 2] = ["near", "far"];
@@ -206,8 +206,8 @@ fn changes_neither_leak_nor_lose_packets_in_a_mesh() {
 }
 
 #[test]
-fn changes_reach_an_agent_of_release_0_3() {
-    let Some(old) = EarlierBuild::Release0_3.programs() else { return };
+fn changes_reach_an_agent_of_the_previous_release() {
+    let Some(old) = previous_release::programs() else { return };
     for store in ["sqlite", "etcd", "gossip"] {
         let lab = up(store);
         lab.restart_agent_of(&old, "n2");

@@ -134,7 +134,7 @@ impl Stage {
 
     /// Waits until every agent has applied all written objects to its kernel, as `tartan apply --wait` does.
     pub(crate) fn wait(&self) {
-        self.ask::<()>(&Request::Wait);
+        self.ask::<Vec<String>>(&Request::Confirm);
     }
 
     pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request) -> T {

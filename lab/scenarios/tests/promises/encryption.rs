@@ -124,12 +124,9 @@ fn a_new_weave_network_sends_nothing_in_the_clear() {
     on_lab(&lab, "fault clear");
     wait_until("traffic is encrypted again", TIMEOUT, || !warnings().contains("not encrypted"));
 
-    // A stored network without the `encryption` field does not get the new default when it is applied again.
-    let without = network_with(&lab, "encryption", ().into()).unwrap();
-    for _ in 0..2 {
-        apply(&lab, "n1", &without).ok();
-        assert!(stored_encryption(&lab).is_null());
-    }
+    // Removing the `encryption` field returns to the default.
+    apply(&lab, "n1", &network_with(&lab, "encryption", ().into()).unwrap()).ok();
+    assert_eq!(stored_encryption(&lab), "required");
 }
 
 #[test]

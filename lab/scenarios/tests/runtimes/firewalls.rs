@@ -98,16 +98,7 @@ fn rules_that_do_not_apply_are_reported(hosts: &mut Hosts) {
         hosts.wait_for("n1", &format!("tartan {command} 2>&1 | grep 'nftables.conf has a copy'"));
     }
     hosts.run("n1", "rm /etc/nftables.conf");
-    // A network from an earlier release keeps its ports open, and names the rule that it bypasses.
-    let set = |value| {
-        format!(
-            "tartan get clusternetwork default -o yaml | sed '/dockerUserRules/s/:.*/: {value}/' | tartan apply -f -"
-        )
-    };
-    hosts.run("n1", &format!("iptables -A DOCKER-USER -i eth0 -j DROP; {}", set(false)));
-    hosts.wait_for("n1", "tartan status -o json | grep 'bypass rule 2 in chain DOCKER-USER'");
-    hosts.wait_for(CLIENT, "curl -f -m 1 http://192.0.2.1:9001/hostname");
-    hosts.run("n1", &set(true));
+    hosts.run("n1", "iptables -A DOCKER-USER -i eth0 -j DROP");
     hosts.wait_for(
         "n1",
         "tartan explain 192.0.2.9 web:80 | tr -s ' \n' ' ' | grep 'rule 1 in chain DOCKER-USER'",

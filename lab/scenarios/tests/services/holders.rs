@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 use tartan_scenarios::figures::promised;
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::{Capture, EarlierBuild, Lab, holds_within, programs, wait_until};
+use tartan_scenarios::{Capture, Lab, holds_within, previous_release, programs, wait_until};
 
 use crate::announcing::{answers, holders, without_loss};
 use crate::testbed::{
@@ -157,9 +157,9 @@ fn assert_one_holder(lab: &Lab, targets: &[SocketAddr], duration: Duration) {
     assert!(!holds_within(duration, || all().iter().any(|nodes| nodes.len() != 1)), "{:?}", all());
 }
 
-/// Replaces the agents of release 0.3.0 one by one, and then restores them. `check` runs in each mixture.
+/// Replaces the agents of the previous release one by one, and then restores them. `check` runs in each mixture.
 fn upgrade_and_downgrade(check: impl Fn(&Lab, &[SocketAddr])) {
-    let Some(older) = EarlierBuild::Release0_3.programs() else { return };
+    let Some(older) = previous_release::programs() else { return };
     let options = "--nodes 3 --pods 0 --family dual --underlay dual --preset canal --store etcd";
     let lab = Lab::by(&older, "t-services", &options.split(' ').collect::<Vec<_>>());
     for (pod, node) in [("web1", "n1"), ("web2", "n2")] {
@@ -179,7 +179,6 @@ fn upgrade_and_downgrade(check: impl Fn(&Lab, &[SocketAddr])) {
             check(&lab, &targets);
         }
     }
-    assert!(NODES.iter().all(|node| !shell(&lab, node, "nft list tables").contains("eviction")));
 }
 
 #[test]

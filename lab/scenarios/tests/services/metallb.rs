@@ -9,8 +9,8 @@ use tartan_scenarios::{Lab, programs, run_command, wait_until};
 
 use crate::announcing::{ROUTER, holders};
 use crate::testbed::{
-    NODES, TIMEOUT, external_addresses, load_balancer, port_of, row, shell, up, wait_for_condition,
-    wait_for_pods, with_file,
+    NODES, TIMEOUT, external_addresses, load_balancer, port_of, shell, up, wait_for_condition, wait_for_pods,
+    with_file,
 };
 
 /// Converts and applies objects that are given by kind, name and `spec`.
@@ -119,15 +119,6 @@ fn an_address_avoids_a_node_whose_interface_cannot_answer() {
     }
     shell(&lab, "wire", "ip neigh flush dev wire2");
     reach(&lab, "edge", 80);
-}
-
-#[test]
-fn a_stored_network_announces_only_on_the_uplink() {
-    let lab = up("--preset canal --uplinks 2 --set announceOnAllInterfaces=false");
-    import(&lab, &[("IPAddressPool", "edge", "addresses: [172.29.200.5/32]")]);
-    apply(&lab, &load_balancer("edge", 80, &json!({})));
-    assert!(wait_for_condition(&lab, "n2", "LoadBalancerNotAnswered").contains("announceOnAllInterfaces"));
-    assert_eq!(row(&lab, "n2", "edge")["announced_by"], json!([]));
 }
 
 #[test]

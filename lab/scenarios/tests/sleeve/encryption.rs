@@ -28,7 +28,7 @@ const KILLS: usize = 6;
 const MORE_KILLS: &str = "TARTAN_ENCRYPTED_KILLS";
 /// How long the test blocks the sleeve. Agents notice the fault after one second.
 const SLEEVE_BLOCK_TIME: Duration = Duration::from_secs(2);
-/// Delay before the test retries `tartan mesh rotate` if the nodes were not ready.
+/// Delay before the test retries `tartan encryption rotate` if the nodes were not ready.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The sleeve's UDP port.
 pub(crate) const PORT: u16 = 8473;
@@ -130,7 +130,7 @@ fn lose_packets(lab: &Lab) {
 pub(crate) fn change_password(lab: &Lab, nodes: &[&str]) {
     let file = |node: &str| lab.file(node, "password");
     let first = file(nodes[0]);
-    run("tartan", ["mesh", "password", "--next", first.to_str().unwrap()]).ok();
+    run("tartan", ["encryption", "password", "--next", first.to_str().unwrap()]).ok();
     for node in &nodes[1..] {
         fs::copy(&first, file(node)).unwrap();
     }
@@ -138,7 +138,7 @@ pub(crate) fn change_password(lab: &Lab, nodes: &[&str]) {
         for node in nodes {
             // Retry, because agents read the file only once a second and rate-limit handshakes for each address.
             wait_until(&format!("{node} {step}"), WAIT_TIMEOUT, || {
-                let is_done = lab.verb(node, &["mesh", "rotate"]).code == 0;
+                let is_done = lab.verb(node, &["encryption", "rotate"]).code == 0;
                 if !is_done {
                     thread::sleep(RETRY_DELAY);
                 }

@@ -176,7 +176,7 @@ fn wait_for_wireguard(lab: &Lab) {
         std::thread::sleep(Duration::from_millis(500));
         [peer(lab, "n1", "n2"), peer(lab, "n2", "n1")]
             .iter()
-            .all(|it| it["path"] == "wireguard" && it["reachable"] == true)
+            .all(|it| it["path"] == "wireguard" && it["health"] == "works")
     });
     assert!(lab.full_within(WAIT_TIMEOUT).is_some());
 }

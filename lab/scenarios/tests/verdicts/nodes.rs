@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use serde_json::Value;
-use tartan_scenarios::{Lab, inside, wait_until};
+use tartan_scenarios::{Lab, inside};
 
 use crate::{add_pods, apply, connects, lab, only_from};
 
@@ -129,17 +129,4 @@ fn egress_policies_hold_towards_a_pods_own_node() {
         assert!(connects(&web, underlay(&lab, "n1"), 10250) && !connects(&web, underlay(&lab, "n2"), 10250));
         assert!(explain_allows(&lab, "web", "node:n1:10250", "ipv4"));
     }
-}
-
-#[test]
-fn a_network_without_egress_to_node_reports_a_condition() {
-    let lab = lab("t-nodes", "routed");
-    add_pods(&lab, &["web@n1"]);
-    let told = || lab.status("n1")["conditions"].to_string().contains("EgressToNodeNotJudged");
-    assert!(!told());
-    // Delete the setting from the store, to simulate a network that release 0.1.0 created.
-    let store = tartan_store::Sqlite::open(&lab.file("store", "tartan.db")).expect("the store");
-    let gone = tartan_store::Store::delete(&store, "egress-to-node/default", tartan_store::Expect::Any);
-    assert!(gone.expect("the store").is_some());
-    wait_until("the condition is reported", Duration::from_secs(5), told);
 }

@@ -9,8 +9,6 @@ pub(super) fn key_of(update: &Update) -> Option<EntryKey> {
         Update::Node(id, _) => EntryKey::Node(*id),
         Update::Endpoint(id, key, _) => EntryKey::Endpoint(*id, key.clone()),
         Update::Block(network, block, _) => EntryKey::block(network, *block),
-        Update::EgressToNode(name, _) => EntryKey::EgressToNode(name.clone()),
-        Update::Transport(name, _) => EntryKey::Transport(name.clone()),
         _ => update.object_key()?.into(),
     })
 }
@@ -18,8 +16,7 @@ pub(super) fn key_of(update: &Update) -> Option<EntryKey> {
 /// Returns the update that reports the deletion of an entry.
 pub(super) fn deletion_update(key: &EntryKey) -> Update {
     match key.clone() {
-        EntryKey::EgressToNode(name) => Update::EgressToNode(name, None),
-        EntryKey::Transport(name) => Update::Transport(name, None),
+        EntryKey::EgressToNode(name) | EntryKey::Transport(name) => Update::Network(name, None),
         EntryKey::Node(id) => Update::Node(id, None),
         EntryKey::Endpoint(id, key) => Update::Endpoint(id, key, None),
         EntryKey::Block(BlockKey { network, block }) => Update::Block(network, block, None),

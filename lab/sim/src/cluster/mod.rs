@@ -11,9 +11,10 @@ mod entry;
 mod state;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tartan_decide::Update;
 use tartan_model::{AttachmentKey, Cidr, NodeId};
 use tartan_objects::endpoint::PublishedEndpoint;
@@ -52,7 +53,7 @@ impl Default for MemoryCluster {
 
 impl MemoryCluster {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the simulated time.

@@ -47,15 +47,14 @@ impl Breakage {
         let edges: Vec<&Edge> = all.iter().filter(|edge| edge.is_needed()).collect();
         let mut preview = Preview::new(&pods.pods, &edges);
         preview.add_replicas(&pods.pods, &edges);
-        let assumed = preview.stand_ins.len();
         let Evaluation { decisions: before, served, .. } =
-            pods.ask(&mut preview, Vec::new(), false)?.unwrap_or_default();
+            pods.ask(&preview, Vec::new(), false)?.unwrap_or_default();
         let mut has_host_endpoints = false;
         let mut denied = BTreeMap::new();
         for as_staged in
             [staged.then_some(true), (!objects.is_empty()).then_some(false)].into_iter().flatten()
         {
-            if let Some(mut after) = pods.ask(&mut preview, objects.clone(), as_staged)? {
+            if let Some(mut after) = pods.ask(&preview, objects.clone(), as_staged)? {
                 has_host_endpoints |= after.has_host_endpoints;
                 for index in served.difference(&after.served) {
                     if let Some(decision) = after.decisions.get_mut(*index) {
@@ -76,8 +75,6 @@ impl Breakage {
         let unobserved = pods.unobserved.iter().map(|(namespace, name)| format!("{namespace}/{name}"));
         let gap = if !pods.unobserved.is_empty() {
             Some(format!("the traffic of {} was not read, or only in part", Names::first(5, unobserved)))
-        } else if preview.stand_ins.len() < assumed {
-            Some("the agent runs an older release, which cannot evaluate workloads without a pod".into())
         } else {
             (checked == 0).then(|| "no traffic was observed".into())
         };

@@ -64,8 +64,7 @@ impl ClusterLog {
     /// Fails if no node answers.
     pub(crate) fn read(fleet: &Fleet, query: &FlowQuery) -> Result<ClusterLog> {
         let (request, start) = (Request::Flows(query.clone()), Instant::now());
-        let mut replies =
-            fleet.ask(move |agent| agent.ask_if_known::<FlowReport>(&request, "has no flow log"))?;
+        let mut replies = fleet.ask(move |agent| agent.ask::<FlowReport>(&request))?;
         let missing = replies.missing();
         let Some(agent) = replies.first.clone() else {
             let names = Names::first(MAX_LISTED_NODES, missing.keys()).to_string();

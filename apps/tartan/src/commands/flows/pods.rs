@@ -12,7 +12,6 @@ use tartan_objects::object::Object;
 
 use super::cluster_log::ClusterLog;
 use crate::client::agent::Agent;
-use crate::client::older_agent::is_unknown_request;
 
 /// The pods of the cluster.
 pub(crate) struct CurrentPods<'a> {
@@ -48,35 +47,19 @@ impl CurrentPods<'_> {
 
     /// Evaluates the policies as if `objects` were applied. Returns the strictest decision for each edge, and all rules.
     pub(crate) fn evaluate(&self, objects: Vec<Object>, edges: &[&Edge]) -> Result<EdgeDecisions> {
-        let mut preview = Preview::new(&self.pods, edges);
-        let Evaluation { decisions, rules, .. } = self.ask(&mut preview, objects, false)?.unwrap_or_default();
+        let preview = Preview::new(&self.pods, edges);
+        let Evaluation { decisions, rules, .. } = self.ask(&preview, objects, false)?.unwrap_or_default();
         Ok((preview.by_edge(decisions), rules))
     }
 
     /// Evaluates a preview. Returns `None` if `staged` is true and no staged policy has an effect.
     pub(super) fn ask(
         &self,
-        preview: &mut Preview,
+        preview: &Preview,
         objects: Vec<Object>,
         staged: bool,
     ) -> Result<Option<Evaluation>> {
-        let request = Request::EvaluateObserved(EvaluationQuery {
-            objects: objects.clone(),
-            staged,
-            ..preview.query()
-        });
-        if staged {
-            return self.agent.ask_if_known(&request, "cannot evaluate staged policies for observed traffic");
-        }
-        match self.agent.ask(&request) {
-            Err(error) if is_unknown_request(&error) => {
-                preview.remove_stand_ins();
-                self.agent
-                    .ask(&Request::Evaluate { objects, connections: preview.query().connections })
-                    .map(Some)
-            }
-            answer => answer,
-        }
+        self.agent.ask(&Request::EvaluateObserved(EvaluationQuery { objects, staged, ..preview.query() }))
     }
 }
 
@@ -98,8 +81,8 @@ impl StagedVerdicts {
             return Ok(verdicts);
         }
         let (pods, (distinct, indexes)) = (CurrentPods::read(log)?, edges_of(flows));
-        let mut preview = Preview::new(&pods.pods, &edges.iter().chain(&distinct).collect::<Vec<_>>());
-        if let Some(evaluation) = pods.ask(&mut preview, Vec::new(), true)? {
+        let preview = Preview::new(&pods.pods, &edges.iter().chain(&distinct).collect::<Vec<_>>());
+        if let Some(evaluation) = pods.ask(&preview, Vec::new(), true)? {
             let decisions = preview.by_edge(evaluation.decisions);
             let verdict = |at: usize| Some(decisions.get(at)?.as_ref()?.verdict);
             verdicts.of_edges = (0..edges.len()).map(verdict).collect();

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use tartan_api::rpc::Request;
 use tartan_api::services::ServiceRow;
-use tartan_objects::object::{Object, PolicyObject};
+use tartan_objects::object::{Object, ObjectKind, PolicyObject, PolicyObjectKind};
 
-use crate::client::agent::{Agent, SERVICE};
+use crate::client::agent::Agent;
 
 /// How long the list of Services is cached.
 const LIFETIME: Duration = Duration::from_secs(30);
@@ -39,7 +39,10 @@ impl ServiceNames {
         self.read_at = Some(Instant::now());
         // Both sources are needed. The store has the Services that another proxy implements, and only Tartan's own list has
         // those that labels declare.
-        if let Ok(objects) = agent.ask::<Vec<Object>>(&Request::Get { kind: SERVICE, name: None }) {
+        if let Ok(objects) = agent.ask::<Vec<Object>>(&Request::Get {
+            kind: ObjectKind::Policy(PolicyObjectKind::Service),
+            name: None,
+        }) {
             (self.names, self.ports) = Default::default();
             for object in &objects {
                 let Object::Policy(PolicyObject::Service(service)) = object else { continue };

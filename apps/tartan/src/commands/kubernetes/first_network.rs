@@ -14,7 +14,7 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use tartan_kube_incluster::{ApiError, ApiServer};
 use tartan_model::{Authentication, Cidr, Pool};
-use tartan_objects::network::{ClusterNetwork, Preset, Settings};
+use tartan_objects::network::{ClusterNetwork, Preset, Settings, StoreKind};
 use tartan_objects::object::{self, Object};
 
 use super::helm_history::revision_in;
@@ -203,9 +203,8 @@ fn completed(
         let pools = ranges.iter().map(|range| serde_json::from_value::<Pool>(json!({"cidr": range})));
         network.spec.pools = Some(pools.collect::<Result<_, _>>()?);
     }
-    network.complete(None);
-    network.record_defaults(None);
-    network.record_authentication(None, Some(authentication));
+    network.spec.authentication.get_or_insert(authentication);
+    network.record_defaults(None, StoreKind::Kubernetes);
     network.resolve().map_err(|error| Usage(error.to_string()))?;
     let mut object = serde_json::to_value(&network)?;
     let metadata = json!({"name": network.metadata.name, "annotations": annotations(&object, revision)});
@@ -235,6 +234,7 @@ fn parse(name: &str, text: &str) -> Result<ManifestNetwork, Usage> {
     let Some(Object::ClusterNetwork(network)) = objects.into_iter().next() else {
         return Err(Usage(format!("{name}: the file contains no ClusterNetwork")));
     };
+    network.spec.check_retired_values().map_err(|error| Usage(format!("{name}: {error}")))?;
     Ok(ManifestNetwork {
         network,
         settings: Settings::from_yaml(text).map_err(Usage)?,

@@ -72,6 +72,7 @@ pub(crate) fn print_manifest(output: Output, args: &Manifest) -> Result<()> {
 fn manifest(args: &Manifest) -> Result<String> {
     let preset = args.preset.map(|preset| Setting { key: "preset".into(), value: json!(preset) });
     let (values, network) = values::with_settings(preset.into_iter().chain(args.settings.iter().cloned()))?;
+    network.spec.check_retired_values().map_err(|error| Usage(error.to_string()))?;
     let network = network.resolve().map_err(|error| Usage(error.to_string()))?;
     if network.encryption != Encryption::Off && network.authentication == Some(Authentication::Password) {
         say(format_args!(

@@ -159,10 +159,7 @@ fn network_of(object: Value) -> Option<ClusterNetwork> {
 /// new network.
 fn omitted(all: &Settings, wanted: &Settings, digests: &Digests) -> Settings {
     let meaning = |settings: &Settings| {
-        let mut network = network_of(json!({"metadata": {"name": "default"}, "spec": settings.to_spec()}))?;
-        network.complete(None);
-        network.record_defaults(None);
-        network.resolve().ok()
+        network_of(json!({"metadata": {"name": "default"}, "spec": settings.to_spec()}))?.resolve().ok()
     };
     let mut omitted = all.clone();
     omitted.0.retain(|key, value| {

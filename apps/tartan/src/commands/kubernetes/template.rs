@@ -4,6 +4,7 @@
 //! Any other line that consists only of an action is skipped. Such lines set variables from data that only Helm has, and these
 //! variables evaluate to false here.
 
+use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
@@ -109,12 +110,7 @@ fn evaluate(expression: &str, values: &Value, item: &Value) -> String {
 
 /// Returns the SHA-256 digest of a text in hexadecimal.
 pub(super) fn sha256(text: &str) -> String {
-    digest(&SHA256, text.as_bytes())
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect::<Vec<_>>()
-        .concat()
+    HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref())
 }
 
 /// Returns the value at a path such as `.Values.image`. The path `.` yields `item`.

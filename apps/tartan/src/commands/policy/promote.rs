@@ -13,10 +13,9 @@ use tartan_objects::change::{CHANGE_ANNOTATION, ChangeMark};
 use tartan_objects::object::{self, Object, ObjectKind, PolicyObjectKind};
 
 use crate::args::PromoteArgs;
-use crate::client::agent::{Agent, is_not_found};
+use crate::client::agent::Agent;
 use crate::client::fleet::agent;
 use crate::client::kubectl::{Kubectl, text};
-use crate::client::older_agent::is_unknown_request;
 use crate::client::target::Shared;
 use crate::commands::flows::{Breakage, cut_host_connections};
 use crate::output::{say, table};
@@ -68,7 +67,7 @@ enum Store<'a> {
 /// An object as JSON, with its kind.
 type Document = (ObjectKind, Value);
 
-/// The writes that promote staged policies. Their order matters to older agents, which enforce each policy as it arrives.
+/// The writes that promote staged policies. Their order matters in Kubernetes, where they may not arrive together.
 #[derive(Default)]
 struct Promotion {
     /// The Calico policies of `policy suggest`, each with all egress rules of a workload. They are written first and separately,
@@ -227,27 +226,11 @@ impl Promotion {
         self.batches().concat()
     }
 
-    /// Writes one change, or several if the agent is older.
+    /// Writes everything as one change.
     fn write_to_agent(&self, agent: &Agent) -> Result<()> {
         let deleted = self.deleted.iter().chain(&self.staged);
         let deleted = Vec::from_iter(deleted.map(|(kind, policy)| (*kind, full_name(policy))));
-        let request = Request::Change { objects: objects_of(&self.policies())?, deleted: deleted.clone() };
-        match agent.ask::<Vec<Applied>>(&request) {
-            Ok(_) => return Ok(()),
-            Err(error) if is_unknown_request(&error) => {}
-            Err(error) => return Err(error),
-        }
-        for batch in self.batches() {
-            agent.ask::<Vec<Applied>>(&Request::Apply { objects: objects_of(&batch)? })?;
-            agent.wait_for_all()?;
-        }
-        for (kind, name) in deleted {
-            if let Err(error) = agent.ask::<Applied>(&Request::Delete { kind, name })
-                && !is_not_found(&error)
-            {
-                return Err(error);
-            }
-        }
+        agent.ask::<Vec<Applied>>(&Request::Change { objects: objects_of(&self.policies())?, deleted })?;
         Ok(())
     }
 

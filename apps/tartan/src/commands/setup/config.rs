@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use serde::Deserialize;
 use tartan_objects::secret;
+use toml_edit::{DocumentMut, Item, TomlError};
 
 use crate::args::{CONFIG, SetupPaths};
 use crate::client::target::Shared;
@@ -54,7 +55,8 @@ impl AgentConfig {
     /// Sets keys to string values and writes the file. Returns the previous contents, or `None` if the file already has these
     /// values.
     pub(super) fn set(&self, keys: &[(&str, &str)]) -> Result<Option<PreviousConfig<'_>>> {
-        let text = keys.iter().fold(self.text.clone(), |text, (key, value)| with_key(&text, key, value));
+        let text = with_keys(&self.text, keys)
+            .map_err(|error| Usage(format!("{}: {error}", self.path.display())))?;
         if text == self.text {
             return Ok(None);
         }
@@ -154,24 +156,16 @@ fn certificate(pem: &str) -> Option<String> {
     (!rest.contains("-----BEGIN")).then(|| text.split_whitespace().collect())
 }
 
-/// Returns the TOML text with `key` set to `value`. Replaces the key's line, or adds a line before the first table.
-fn with_key(text: &str, key: &str, value: &str) -> String {
-    let line = format!("{key} = {}", toml::Value::from(value));
-    let is_it = |line: &&str| line.split_once('=').is_some_and(|(name, _)| name.trim() == key);
-    let lines: Vec<&str> = text.lines().collect();
-    if lines.iter().any(is_it) {
-        let replaced = lines.iter().map(|old| if is_it(old) { line.as_str() } else { old });
-        return replaced.map(|line| format!("{line}\n")).collect();
+/// Returns the TOML text with the keys set to these values. Everything else stays as it was written.
+fn with_keys(text: &str, keys: &[(&str, &str)]) -> Result<String, TomlError> {
+    let mut document: DocumentMut = text.parse()?;
+    for (key, value) in keys {
+        let item = document.entry(key).or_insert(Item::None);
+        if item.as_str() != Some(value) {
+            *item = toml_edit::value(*value);
+        }
     }
-    let tables = lines.iter().position(|line| line.trim_start().starts_with('[')).unwrap_or(lines.len());
-    let (before, after) = lines.split_at(tables);
-    before
-        .iter()
-        .copied()
-        .chain([line.as_str()])
-        .chain(after.iter().copied())
-        .map(|line| format!("{line}\n"))
-        .collect()
+    Ok(document.to_string())
 }
 
 fn write(path: &Path, text: &str) -> Result<()> {
@@ -181,6 +175,16 @@ fn write(path: &Path, text: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn with_key(text: &str, key: &str, value: &str) -> String {
+        with_keys(text, &[(key, value)]).unwrap()
+    }
+
+    #[test]
+    fn a_list_of_several_lines_is_replaced_whole() {
+        let text = "peers = [\n  \"a\",\n  \"b\",\n]\nlog = \"debug\"\n";
+        assert_eq!(with_key(text, "peers", "c"), "peers = \"c\"\nlog = \"debug\"\n");
+    }
 
     #[test]
     fn a_key_is_set_and_everything_else_stays() {

@@ -1,9 +1,10 @@
 //! The data that the `tartan ui` page requests. `apps/tartan/ui/api.js` declares the same types.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tartan_api::explain::Verdict;
 use tartan_api::flows::{Condition, FlowQuery, Party, PartyKind};
@@ -139,10 +140,10 @@ impl Data {
             of_table.required.extend(workload.map(Condition::Workload));
             (of_table.port, of_table.denied) = (port.or(query.port), denied || query.denied);
         } else if without_hubs {
-            of_table.without_clients = lock(&self.hubs).iter().cloned().collect();
+            of_table.without_clients = self.hubs.lock().iter().cloned().collect();
         }
         let log = Arc::new(ClusterLog::read(&self.fleet, &of_table)?);
-        *lock(&self.latest) = Some(log.clone());
+        *self.latest.lock() = Some(log.clone());
         let (mut edges, mut flows) = (log.edges(), log.flows());
         // The real client has an edge of its own. A denial must stay, because it is the node's address that is denied.
         edges.retain(|edge| !edge.is_second_leg || edge.verdict == Verdict::Deny);
@@ -158,7 +159,7 @@ impl Data {
         flows.reverse();
         flows.truncate(TABLE_ROWS);
         let (hubs, mut reach) = (hubs(&edges), log.reach());
-        lock(&self.hubs).clone_from(&hubs);
+        self.hubs.lock().clone_from(&hubs);
         let staged = StagedVerdicts::new(&log, &edges, &flows).unwrap_or_else(|error| {
             reach.warnings.push(format!("cannot evaluate the staged policies: {error:#}"));
             StagedVerdicts { of_edges: vec![None; edges.len()], of_flows: Vec::new() }
@@ -184,7 +185,7 @@ impl Data {
         for (page_edge, edge) in page_edges.iter_mut().zip(&edges) {
             page_edge.is_removed = [&edge.source, &edge.destination].map(is_removed);
         }
-        let flows = flow_rows(&log, &flows, &staged.of_flows, &mut lock(&self.services));
+        let flows = flow_rows(&log, &flows, &staged.of_flows, &mut self.services.lock());
         Ok(Traffic {
             edges: page_edges,
             flows,
@@ -198,7 +199,7 @@ impl Data {
         let find = |log: Arc<ClusterLog>| {
             Some((log.edges().into_iter().find(|edge| id_of(edge) == choice.id)?, log))
         };
-        let latest = lock(&self.latest).clone();
+        let latest = self.latest.lock().clone();
         // The cached log may lack the edge, because another browser tab may have requested a shorter period. Then read the log
         // again.
         let query = FlowQuery { period_ms: choice.period_ms, with_sums: true, ..FlowQuery::default() };
@@ -235,10 +236,6 @@ fn ends_of(edge: &Edge) -> String {
 fn id_of(edge: &Edge) -> String {
     let expired = if edge.destination.is_lookup_expired { " expired" } else { "" };
     format!("{} {:?}{expired}", ends_of(edge), edge.verdict)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the hubs: workloads that connect to more than half of all workloads, and to at least [`MIN_HUB_SERVERS`].

@@ -16,7 +16,7 @@ pub(super) struct PageTimeline {
     /// Denials before this time may be missing.
     complete_since: u64,
     changes: Vec<PolicyChange>,
-    /// The nodes whose release sends no timeline.
+    /// The nodes that have sent no timeline.
     missing: Vec<String>,
 }
 

@@ -163,7 +163,7 @@ impl Agent {
     /// the cluster's, the agent would create a replacement.
     pub(crate) fn stop_making_networks(&self, places: &AgentPaths) {
         if matches!(self, Agent::Answers(_)) {
-            // Ignore errors, because older agents do not support this request.
+            // Ignore errors, because the agent may be about to exit.
             let _ = client::agent::Agent::Socket(places.socket()).ask::<()>(&Request::StopMakingNetworks);
         }
     }

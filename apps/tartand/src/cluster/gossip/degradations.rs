@@ -8,7 +8,7 @@ use tartan_store::EntryKey;
 
 use crate::cluster::Degradations;
 
-/// Selects the nodes that have a report, from `nodes` or from all members. Older agents gossip their degradations.
+/// Selects the nodes that have a report, from `nodes` or from all members.
 pub(super) fn reporting(mesh: &Mesh, nodes: Option<Vec<NodeId>>) -> BTreeSet<NodeId> {
     let has_report = |node: &NodeId| {
         let record = mesh.record(&EntryKey::Node(*node).to_string());

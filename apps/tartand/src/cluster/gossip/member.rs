@@ -19,7 +19,7 @@ use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_store::EntryKey;
 use tracing::{debug, info, warn};
 
-use crate::cluster::entry::{encode, update};
+use crate::cluster::entry::{EntryReader, encode};
 use crate::cluster::gossip::backlog::Entry;
 use crate::cluster::gossip::blocks::{
     Pools, block_of, fixed_addresses, number_of, numbers_of, owner_of, pods_of, used_by, wanted_number,
@@ -61,6 +61,7 @@ pub(super) struct Member {
     previous_loans: Option<Box<tartan_model::AddressLoans>>,
     /// The error message for each object record that cannot be parsed, by key.
     unreadable: BTreeMap<String, String>,
+    reader: EntryReader,
     /// The updates of objects from consecutive records. A message has whole changes, so the agent gets them together.
     objects: Vec<Update>,
     /// True once the mesh has reported all existing records.
@@ -127,6 +128,7 @@ impl Member {
             guests: BTreeSet::new(),
             previous_loans,
             unreadable: BTreeMap::new(),
+            reader: EntryReader::default(),
             objects: Vec::new(),
             is_synced: false,
             has_new_sync_state: false,
@@ -317,12 +319,14 @@ impl Member {
     /// Reports a changed record to the agent. If the record cannot be parsed, the agent keeps its previous value.
     fn note_record(&mut self, key: &str, value: Option<&[u8]>, events: &EventSink) {
         let Some(parsed) = EntryKey::parse(key) else { return };
-        let (is_object, before) = (matches!(parsed, EntryKey::Object(_)), self.unreadable.remove(key));
-        let is_part_of_object = parsed.clone().into_object().is_some();
-        match update(parsed, value) {
+        let object = parsed.clone().into_object().map(|object| object.to_string());
+        // The entries of a network count as one object.
+        let key = object.as_deref().unwrap_or(key);
+        let before = self.unreadable.remove(key);
+        match self.reader.update(parsed, value) {
             Ok(Some(update)) => {
                 self.pools.note(&update);
-                if is_part_of_object {
+                if object.is_some() {
                     self.objects.push(update);
                 } else {
                     events.put(ClusterEvent::Update(update));
@@ -331,7 +335,8 @@ impl Member {
             Ok(None) => {}
             Err(error) => {
                 warn!("{error}");
-                if is_object {
+                error.withdraw_network(&mut self.objects);
+                if object.is_some() {
                     self.unreadable.insert(key.to_owned(), error.to_string());
                 }
             }

@@ -22,11 +22,12 @@ mod thread;
 #[cfg(test)]
 mod together;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use tartan_api::mesh::{MeshMemberRow, MeshMemberState, MeshStatus};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, LeaveResult};
@@ -148,7 +149,7 @@ impl GossipCluster {
     }
 
     fn view(&self) -> Arc<View> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.view.lock().clone()
     }
 }
 
@@ -227,7 +228,7 @@ impl ClusterBackend for GossipCluster {
 
     fn stop(&self) {
         self.commands.send(Command::Stop);
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
             error!("the mesh thread panicked");
         }

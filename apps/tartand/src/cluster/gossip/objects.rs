@@ -1,37 +1,31 @@
-//! Reads, writes and deletes user-defined objects. Each object is one record of the mesh. A ClusterNetwork's newer
-//! settings are a second record, because older members would reject a network with those keys.
+//! Reads, writes and deletes user-defined objects. Each object is one record of the mesh.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_gossip::{Input, MAX_VALUE, Mesh, Moment};
-use tartan_model::{Feature, Pool};
+use tartan_model::Pool;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_store::EntryKey;
 
+use crate::cluster::Edit;
 use crate::cluster::edits::WritePlan;
 use crate::cluster::entry::{encode, not_found};
 use crate::cluster::gossip::member::Member;
-use crate::cluster::{Edit, separate};
+use crate::cluster::separate::read_object;
 use crate::reply::failure;
 
 /// Returns all objects of a kind, or only the one with this name.
 pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
-    let parse = |value: &[u8]| Some(with_settings(mesh, Object::from_stored(kind, value).ok()?));
+    let value_of = |key: &str| Ok::<_, Infallible>(mesh.record(key).map(Vec::from));
+    let parse = |value: &[u8]| read_object(kind, value, value_of).unwrap_or_default();
     let Some(name) = name else {
         return Ok(mesh.records(kind.prefix()).filter_map(|(_, value)| parse(value)).collect());
     };
     let value = ObjectKey::new(kind, name).and_then(|key| mesh.record(&EntryKey::Object(key).to_string()));
     value.and_then(parse).map(|object| vec![object]).ok_or_else(|| not_found(kind, name))
-}
-
-/// Adds the separately stored settings to a ClusterNetwork.
-fn with_settings(mesh: &Mesh, mut object: Object) -> Object {
-    if let Object::ClusterNetwork(network) = &mut object {
-        separate::restore(network, separate::keys(&network.metadata.name).map(|key| mesh.record(&key)));
-    }
-    object
 }
 
 /// Writes the edits as one change, and returns the effect of each.
@@ -46,7 +40,7 @@ pub(super) fn write(
         }
     }
     let read = |key: &str| Ok(member.mesh().record(key).map(Vec::from));
-    let plan = WritePlan::new(edits, Feature::Mesh.generation(), &read, &|_| false)?;
+    let plan = WritePlan::new(edits, &read, &|_| false)?;
     let records = BTreeMap::from_iter(plan.writes);
     member.handle(Input::PutAll(records.clone()), now);
     if records.iter().any(|(key, value)| member.mesh().record(key) != value.as_deref()) {

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use tartan_gossip::{Charter, Input, Mesh, MeshId, Moment, Own, Sealer, Start, Status};
 use tartan_handshake::{FIRST_BYTE, Identity, PasswordFile, PasswordKeys};
 use tartan_io_gossip::Sockets;
@@ -516,7 +517,7 @@ impl Worker {
             },
         };
         let view = Arc::new(View { status: mesh.map(Mesh::status), counters });
-        *self.view.lock().unwrap_or_else(PoisonError::into_inner) = view;
+        *self.view.lock() = view;
     }
 }
 

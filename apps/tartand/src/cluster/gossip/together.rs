@@ -115,7 +115,7 @@ impl Node {
 
 fn network() -> Object {
     let text = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
-                spec: {pools: [{cidr: 10.32.0.0/12}]}}";
+                spec: {pools: [{cidr: 10.32.0.0/12}], services: true}}";
     parse("network.yaml", text).unwrap().remove(0)
 }
 
@@ -278,7 +278,7 @@ fn degradations_are_read_from_their_node_on_demand() {
     let n2 = Node::start(2, &folders[1], "secret", &[&n1]);
     n2.publish();
     let read = || n1.cluster.degradations(Some(&[n2.id])).unwrap().remove(&n2.id);
-    assert_eq!(read(), None, "an older agent is not asked");
+    assert_eq!(read(), None, "a node without a report is not asked");
 
     let mut node = n2.record();
     node.health = Some(Box::new(HealthSummary { omits_degradations: true, ..HealthSummary::default() }));

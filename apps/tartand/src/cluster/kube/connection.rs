@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tracing::{info, warn};
 
 use crate::cluster::{ClusterEvent, EventSink};
@@ -35,7 +35,7 @@ impl Connection {
 
     /// Sets or clears the failure of a watch or the writer, and reports the change.
     pub(super) fn set_failure(&self, part: &'static str, failure: Option<String>) {
-        let mut failures = self.failures();
+        let mut failures = self.failures.lock();
         let before = match &failure {
             Some(why) => failures.insert(part, why.clone()),
             None => failures.remove(part),
@@ -52,7 +52,7 @@ impl Connection {
 
     /// Reports the current state: available if no watch or write is failing, and otherwise unavailable.
     pub(super) fn confirm(&self) {
-        self.report_state(&self.failures());
+        self.report_state(&self.failures.lock());
     }
 
     fn report_state(&self, failures: &BTreeMap<&'static str, String>) {
@@ -60,9 +60,5 @@ impl Connection {
             Some(why) => ClusterEvent::Unavailable(why.clone()),
             None => ClusterEvent::Available,
         });
-    }
-
-    fn failures(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,9 +1,9 @@
 //! Determines which nodes are alive, by whether their kubelets renew their Leases.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tartan_model::NodeId;
 use tartan_objects::apiserver::KubeMeta;
@@ -52,7 +52,7 @@ impl Heartbeats {
     /// Returns those of `nodes` whose Lease is valid, or `None` if the Leases cannot be listed.
     pub(super) fn members(&self, client: &KubeClient, nodes: Vec<(String, NodeId)>) -> Option<Members> {
         // Hold the lock during the request, so that concurrent callers share its result.
-        let mut leases = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leases = self.0.lock();
         if leases.read.is_none_or(|read| read.elapsed() >= CACHE_TTL) {
             let found = client.list(&resources::heartbeats()).ok()?;
             leases.take(found, Instant::now());

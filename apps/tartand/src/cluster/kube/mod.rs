@@ -19,6 +19,7 @@ mod notices;
 mod object;
 mod own;
 mod reader;
+mod remote_pod_watch;
 mod remote_pods;
 mod resources;
 mod twins;

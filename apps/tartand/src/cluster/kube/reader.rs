@@ -1,41 +1,41 @@
 //! Converts watch events into updates for the agent and tasks for the writer. Runs on the Kubernetes client's thread.
 
+mod watches;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tartan_decide::{ServiceUpdate, Update};
 use tartan_model::{Cidr, NodeId, ObjectName};
-use tartan_objects::apiserver::{
-    AddressBlock, ConditionStatus, IpamBlock, KubeNode, KubeStatus, NodeEndpoints, NodeState,
-};
+use tartan_objects::apiserver::{AddressBlock, IpamBlock, KubeNode, NodeEndpoints, NodeState};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_services::{EndpointSlice, Service};
-use tartan_store_kube::{Event, KubeClient, Pause, RawValue, Resource};
-use tracing::{info, warn};
+use tartan_store_kube::Event;
+use tracing::warn;
 
 use crate::cluster::kube::api_servers::ApiServers;
 use crate::cluster::kube::backends::Backends;
-use crate::cluster::kube::change_feed::{Follower, Record};
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::load_balancer::Feed;
-use crate::cluster::kube::migration::{AttachedPod, Sharing, UnmigratedNodes, UnmigratedPods};
+use crate::cluster::kube::migration::AttachedPod;
 use crate::cluster::kube::nodes::{AddressSources, Nodes, StateOutcome};
 use crate::cluster::kube::notices::Notice;
-use crate::cluster::kube::object::{ReadObject, Subject, read_object};
-use crate::cluster::kube::remote_pods::{self, RemotePods};
+use crate::cluster::kube::object::{ReadObject, Subject};
+use crate::cluster::kube::remote_pod_watch::{FeedEvent, RemotePodWatch};
 use crate::cluster::kube::resources::Group;
 use crate::cluster::kube::twins::GroupMerger;
 use crate::cluster::kube::unreadable::Unreadable;
 use crate::cluster::kube::writer::{Follow, Write};
-use crate::cluster::kube::{acceptance, may_use_pod_cidrs, resources};
+use crate::cluster::kube::{acceptance, may_use_pod_cidrs, migration, remote_pods, resources};
 use crate::cluster::{ClusterCommand, ClusterEvent, FeedStatus, KubeFindings};
 use crate::node::Identity;
+pub(super) use watches::SharedReader;
 
 /// The names of the watches in [`Connection`] and in logs. Watches of user-written kinds use the kind's name instead.
 const NODE: &str = "the Node of this machine";
@@ -54,8 +54,6 @@ const API_SERVERS: &str = "endpoints of the API server";
 const SERVICES: &str = "Services";
 const SERVICE_ENDPOINTS: &str = "endpoints of Services";
 const MESH_SERVICES: &str = "Services of the mesh";
-/// The name of the watch of EgressGateways, which is the first word of that kind.
-const GATEWAYS: &str = "egressgateway";
 /// A pseudo-watch that stays pending forever if another node has this node's ID, which blocks the initial sync.
 const ID: &str = "the id of this node";
 /// The names of the DNS Service in kubeadm and most distributions, in Kubespray, and in RKE2.
@@ -87,240 +85,48 @@ pub(super) struct Reader {
     load_balancers: Feed,
     backends: Backends,
     twins: GroupMerger,
-    unmigrated: UnmigratedNodes,
-    /// The value that was last sent to the writer.
-    sharing: Option<Sharing>,
-    /// True if a version of the network `default` enforces policies.
-    has_policy: bool,
-    remote_pods: RemotePods,
-    change_feed: Follower,
-    /// Pauses the watch of all NodeEndpoints while the agent follows the change feed.
-    direct_watch: Pause,
-    unmigrated_pods: UnmigratedPods,
+    migration: migration::Watch,
+    remote_pods: RemotePodWatch,
     service_ranges: BTreeMap<String, Vec<Cidr>>,
     /// The addresses of each of the [`DNS_SERVICES`].
     resolvers: BTreeMap<String, Vec<IpAddr>>,
     node: Option<Box<KubeNode>>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct WithStatus {
-    status: KubeStatus,
-}
-
-/// A handle to the [`Reader`], of which each watch holds a clone.
-#[derive(Clone)]
-pub(super) struct SharedReader(Arc<Mutex<Reader>>);
-
-impl SharedReader {
-    pub(super) fn new(
+impl Reader {
+    fn new(
+        this: Weak<Mutex<Reader>>,
         identity: &Identity,
         labels: BTreeMap<String, String>,
         connection: Arc<Connection>,
         writes: Sender<Write>,
-    ) -> SharedReader {
-        SharedReader(Arc::new_cyclic(|this| {
-            Mutex::new(Reader {
-                this: this.clone(),
-                name: identity.name.to_string(),
-                labels,
-                connection,
-                writes,
-                pending: BTreeSet::new(),
-                is_synced: false,
-                unreadable: Unreadable::default(),
-                unavailable_api: None,
-                complaints: Vec::new(),
-                nodes: Nodes::new(identity.clone()),
-                sources: AddressSources::default(),
-                api_servers: ApiServers::default(),
-                on_demand: BTreeSet::new(),
-                load_balancers: Feed::default(),
-                backends: Backends::default(),
-                twins: GroupMerger::default(),
-                unmigrated: UnmigratedNodes::default(),
-                sharing: None,
-                has_policy: false,
-                remote_pods: RemotePods::default(),
-                change_feed: Follower::default(),
-                direct_watch: Pause::default(),
-                unmigrated_pods: UnmigratedPods::default(),
-                service_ranges: BTreeMap::new(),
-                resolvers: BTreeMap::new(),
-                node: None,
-            })
-        }))
-    }
-
-    pub(super) fn lock(&self) -> MutexGuard<'_, Reader> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Starts all watches that every cluster needs.
-    pub(super) fn follow_all(&self, client: &KubeClient) {
-        let name = self.lock().name.clone();
-        let mut follows = Vec::new();
-        // Mark all watches as pending before starting any, so that the initial sync cannot end early.
-        let mut add = |part: &'static str, follow: Follow| {
-            self.lock().pending.insert(part);
-            follows.push(follow);
-        };
-        let own_node = resources::nodes().with_field("metadata.name", &name);
-        add(NODE, self.follow(NODE, own_node, Reader::take_node));
-        add(STATES, self.follow(STATES, resources::node_states(), Reader::take_state));
-        let own_endpoints = resources::node_endpoints().with_field("metadata.name", &name);
-        add(OWN_ENDPOINTS, self.follow(OWN_ENDPOINTS, own_endpoints, Reader::take_own_endpoints));
-        add(BLOCKS, self.follow(BLOCKS, resources::address_blocks(), Reader::take_block));
-        add(API_SERVERS, self.follow(API_SERVERS, resources::api_servers(), Reader::take_api_servers));
-        add(DNS_SERVICE, self.follow(DNS_SERVICE, resources::system_services(), Reader::take_dns_service));
-        add(UNMIGRATED, self.follow(UNMIGRATED, resources::unmigrated_nodes(), Reader::take_unmigrated));
-        add(
-            SERVICE_RANGES,
-            self.follow(SERVICE_RANGES, resources::service_ranges(), Reader::take_service_ranges),
-        );
-        add(NETWORKS, self.follow(NETWORKS, resources::cluster_networks(), Reader::take_network));
-        for kind in ObjectKind::ALL.into_iter().filter(|kind| *kind != ObjectKind::ClusterNetwork) {
-            let Some(resource) = resources::of_kind(kind, &name) else { continue };
-            add(kind.words().first().copied().unwrap_or_default(), self.follow_objects(kind, resource));
+    ) -> Reader {
+        Reader {
+            this,
+            name: identity.name.to_string(),
+            labels,
+            connection,
+            writes,
+            pending: BTreeSet::new(),
+            is_synced: false,
+            unreadable: Unreadable::default(),
+            unavailable_api: None,
+            complaints: Vec::new(),
+            nodes: Nodes::new(identity.clone()),
+            sources: AddressSources::default(),
+            api_servers: ApiServers::default(),
+            on_demand: BTreeSet::new(),
+            load_balancers: Feed::default(),
+            backends: Backends::default(),
+            twins: GroupMerger::default(),
+            migration: migration::Watch::new(identity.name.to_string()),
+            remote_pods: RemotePodWatch::new(identity.name.to_string()),
+            service_ranges: BTreeMap::new(),
+            resolvers: BTreeMap::new(),
+            node: None,
         }
-        // Skip Services: only a service mesh needs them, and only policies that refer to them need their endpoints.
-        for kind in PolicyObjectKind::ALL.into_iter().filter(|kind| *kind != PolicyObjectKind::Service) {
-            // A kind can have one watch per API group. The watches are named by the kind's singular and plural.
-            let groups =
-                resources::of_policies(kind).into_iter().zip(ObjectKind::from(kind).words().iter().copied());
-            for ((group, resource), part) in groups {
-                add(part, self.follow_policies(kind, part, group, resource));
-            }
-        }
-        follows.into_iter().for_each(|follow| follow(client));
-        self.follow_definitions(client);
     }
 
-    /// Watches CRDs and Calico's APIService, to notice when kinds appear or disappear. The agent also works if this
-    /// fails, as it does with the permissions of an earlier manifest.
-    fn follow_definitions(&self, client: &KubeClient) {
-        let connection = self.lock().connection.clone();
-        let report = move |event: Event<()>| {
-            if let Event::Failed(why) = event {
-                warn!("cannot watch CRDs, so detecting a new CRD may take five minutes: {why}");
-            }
-            connection.is_open()
-        };
-        client.watch_definitions(resources::definitions(), |_| (), report);
-        let is_down = |object: &RawValue| {
-            let status = serde_json::from_str::<WithStatus>(object.get()).unwrap_or_default().status;
-            status.condition("Available").is_some_and(|available| available.status == ConditionStatus::False)
-        };
-        let reader = self.clone();
-        client.watch_definitions(resources::calico_api_service(), is_down, move |event| {
-            let mut reader = reader.lock();
-            match event {
-                Event::Put(name, is_down) => reader.unavailable_api = is_down.then_some(name),
-                Event::Deleted(_) => reader.unavailable_api = None,
-                _ => {}
-            }
-            reader.report_sync_state();
-            reader.connection.is_open()
-        });
-    }
-
-    /// Returns a function that starts a watch, which parses each object as `T` and passes it to `take`.
-    fn follow<T: DeserializeOwned + Send + 'static>(
-        &self,
-        part: &'static str,
-        resource: Resource,
-        take: fn(&mut Reader, &str, Option<T>),
-    ) -> Follow {
-        let reader = self.clone();
-        let report = move |event| reader.lock().take_parsed(part, event, take);
-        Box::new(move |client| client.watch(resource, parse::<T>, report))
-    }
-
-    /// Returns a function that starts a watch of all NodeEndpoints. The watch ends at its first event after the last use.
-    fn follow_remote_pods(&self, pause: Pause) -> Follow {
-        let reader = self.clone();
-        let report = move |event| reader.lock().take_remote_event(event);
-        let resource = resources::node_endpoints().paused_by(pause);
-        Box::new(move |client| client.watch(resource, parse::<NodeEndpoints>, report))
-    }
-
-    /// Returns a function that starts a watch of the change feed. The watch ends after that of all NodeEndpoints.
-    fn follow_change_feed(&self) -> Follow {
-        let reader = self.clone();
-        let read = |object: &RawValue| parse(object).ok().as_ref().and_then(Record::read);
-        let report = move |event| {
-            let (mut reader, now) = (reader.lock(), Instant::now());
-            if !reader.remote_pods.is_watching() {
-                reader.change_feed.forget_config_map();
-                reader.on_demand.remove(CHANGE_FEED);
-                return false;
-            }
-            match event {
-                Event::Put(_, record) => reader.change_feed.note_config_map(record, now),
-                Event::Deleted(_) => reader.change_feed.forget_config_map(),
-                // The feed is optional, and the RBAC rules of earlier releases forbid this watch.
-                Event::Failed(why) => reader.change_feed.note_failure(Some(why)),
-                Event::Synced => reader.change_feed.note_failure(None),
-                Event::Lost(_) | Event::Progress(_) | Event::Listed => {}
-            }
-            reader.apply_change_feed(now);
-            reader.connection.is_open()
-        };
-        Box::new(move |client| client.watch(resources::change_feed(), read, report))
-    }
-
-    /// Returns a function that starts a watch of all Pods. The watch ends when the last node has migrated.
-    fn follow_unmigrated_pods(&self) -> Follow {
-        let reader = self.clone();
-        let read = |object: &RawValue| AttachedPod::read(serde_json::from_str(object.get()).ok()?);
-        let report = move |event| {
-            let mut reader = reader.lock();
-            if !reader.unmigrated.is_migrating() {
-                reader.unmigrated_pods = UnmigratedPods::default();
-                reader.on_demand.remove(UNMIGRATED_PODS);
-                reader.end_list(UNMIGRATED_PODS);
-                return false;
-            }
-            reader.take(UNMIGRATED_PODS, event, |reader, name, pod: Option<Option<AttachedPod>>| {
-                let updates = reader
-                    .unmigrated_pods
-                    .take(name, pod.flatten(), |node| reader.nodes.unmigrated_peers(node));
-                reader.update(updates);
-            })
-        };
-        Box::new(move |client| client.watch(resources::pods(), read, report))
-    }
-
-    /// Returns a function that starts a watch of a kind that users write.
-    fn follow_objects(&self, kind: ObjectKind, resource: Resource) -> Follow {
-        let reader = self.clone();
-        let part = kind.words().first().copied().unwrap_or_default();
-        let read = move |object: &RawValue| read_object(kind, object);
-        let take = move |reader: &mut Reader, name: &str, object| reader.take_object(kind, name, object);
-        let report = move |event| reader.lock().take(part, event, take);
-        Box::new(move |client| client.watch(resource, read, report))
-    }
-
-    /// Returns a function that starts a watch of a policy kind in one API group.
-    fn follow_policies(
-        &self,
-        kind: PolicyObjectKind,
-        part: &'static str,
-        group: Group,
-        resource: Resource,
-    ) -> Follow {
-        let reader = self.clone();
-        let read = move |object: &RawValue| read_object(ObjectKind::Policy(kind), object);
-        let take = move |reader: &mut Reader, name: &str, object| {
-            reader.take_policies(kind, group, name, object);
-        };
-        let report = move |event| reader.lock().take(part, event, take);
-        Box::new(move |client| client.watch(resource, read, report))
-    }
-}
-
-impl Reader {
     /// Returns each node's name and ID.
     pub(super) fn node_ids(&self) -> Vec<(String, NodeId)> {
         self.nodes.ids()
@@ -342,18 +148,6 @@ impl Reader {
             Event::Put(name, object) => take(self, &name, Some(object)),
             Event::Deleted(name) => take(self, &name, None),
             Event::Lost(name) => self.restore(part, &name),
-            Event::Failed(why) if part == CALICO_BLOCKS && self.unmigrated.has_calico() => {
-                self.connection.set_failure(part, Some(why));
-            }
-            // The RBAC rules of earlier releases forbid these watches. Continue without them.
-            Event::Failed(why)
-                if [SERVICE_RANGES, CALICO_BLOCKS, GATEWAYS].contains(&part) && why.contains("forbidden") =>
-            {
-                if self.pending.contains(part) {
-                    warn!("{part} are not checked; apply the current manifest: {why}");
-                }
-                self.end_list(part);
-            }
             Event::Failed(why) => self.connection.set_failure(part, Some(why)),
             Event::Synced if part == NODE && self.node.is_none() => self.report_missing_node(),
             Event::Synced => self.end_list(part),
@@ -487,7 +281,7 @@ impl Reader {
                     let mut labels = self.labels.clone();
                     // The Node's labels override the labels from the configuration.
                     labels.extend(node.labels().clone());
-                    self.remote_pods.set_own_labels(&self.name, labels.clone(), Instant::now());
+                    self.remote_pods.demand.set_own_labels(&self.name, labels.clone(), Instant::now());
                     self.watch_remote_pods();
                     self.update([Update::OwnLabels(labels)]);
                 }
@@ -516,9 +310,8 @@ impl Reader {
                 if self.is_synced && name == self.name {
                     updates.retain(|update| !matches!(update, Update::Block(..)));
                 }
-                updates.iter().for_each(|update| self.load_balancers.take_update(update));
-                self.update(updates);
-                self.refresh_unmigrated(name);
+                updates.extend(self.migration.refresh(name, &mut self.nodes));
+                self.update_nodes(updates);
             }
             StateOutcome::PreviousId => {}
             StateOutcome::IdTaken => {
@@ -534,77 +327,45 @@ impl Reader {
     /// Handles an event of the watch of all NodeEndpoints. Returns false if the watch must end.
     fn take_remote_event(&mut self, event: Event<Result<NodeEndpoints, String>>) -> bool {
         let now = Instant::now();
-        if self.remote_pods.stop(now) {
-            let updates = self.nodes.forget_endpoints();
+        if let Some(updates) = self.remote_pods.stop(&mut self.nodes, now) {
             self.update(updates);
-            self.change_feed.start_over();
-            self.change_feed.forget_config_map();
             self.on_demand.remove(ENDPOINTS);
             self.end_list(ENDPOINTS);
             return false;
         }
-        let is_listed = self.remote_pods.is_listed();
-        match &event {
-            Event::Put(name, object) => self.change_feed.note_direct(name, object.is_ok(), is_listed, now),
-            Event::Deleted(name) => self.change_feed.note_direct(name, true, is_listed, now),
-            Event::Synced => {
-                self.remote_pods.finish_list().into_iter().for_each(|change| self.report(change))
-            }
-            Event::Progress(_) if self.nodes.take_needs_list() => {
-                self.change_feed.start_over();
-                self.direct_watch.end(None, self.nodes.publishers());
-            }
-            Event::Progress(version) => {
-                if self.change_feed.begin(*version, now) {
-                    info!("following the change feed");
-                    self.direct_watch.begin();
-                }
-                self.apply_change_feed(now);
-            }
-            Event::Lost(_) | Event::Failed(_) | Event::Listed => {}
+        for event in self.remote_pods.note_event(&event, &mut self.nodes, now) {
+            self.report(event);
         }
-        self.take_parsed(ENDPOINTS, event, Reader::take_remote_endpoints)
+        self.take_parsed(ENDPOINTS, event, |reader, name, endpoints| {
+            let updates = reader.remote_pods.take_endpoints(name, endpoints, &mut reader.nodes);
+            reader.update(updates);
+        })
     }
 
-    /// Applies the change feed's new changes, or resumes the watch of all NodeEndpoints if the feed cannot be used.
-    fn apply_change_feed(&mut self, now: Instant) {
-        if let Some(version) = self.change_feed.end_if_unusable(now) {
-            info!("watching all NodeEndpoints instead of the change feed");
-            self.direct_watch.end(Some(version), self.nodes.publishers());
-        }
-        for change in self.change_feed.take_changes() {
-            if change.name != self.name {
-                let updates = self.nodes.take_change(change);
-                self.update(updates);
-            }
-        }
+    /// Handles an event of the watch of the change feed. Returns false if the watch must end.
+    fn take_feed_event(&mut self, event: FeedEvent) -> bool {
+        let Some(updates) = self.remote_pods.take_feed_event(event, &mut self.nodes, Instant::now()) else {
+            self.on_demand.remove(CHANGE_FEED);
+            return false;
+        };
+        self.update(updates);
+        self.connection.is_open()
     }
 
     pub(super) fn change_feed_status(&self) -> FeedStatus {
-        self.change_feed.status(self.nodes.count(), Instant::now())
-    }
-
-    fn take_remote_endpoints(&mut self, name: &str, endpoints: Option<NodeEndpoints>) {
-        if name != self.name {
-            let updates = self.nodes.take_endpoints(name, endpoints);
-            self.update(updates);
-        }
+        self.remote_pods.feed_status(&self.nodes, Instant::now())
     }
 
     /// Keeps the pods of other nodes up to date for a command. Returns true once all of them have been reported.
     pub(super) fn request_remote_pods(&mut self) -> bool {
-        self.remote_pods.request(Instant::now());
+        self.remote_pods.demand.request(Instant::now());
         self.watch_remote_pods();
-        self.remote_pods.is_listed()
+        self.remote_pods.demand.is_listed()
     }
 
     /// Starts the watch of other nodes' pods if it is needed and not running.
     fn watch_remote_pods(&mut self) {
-        if !self.remote_pods.start(Instant::now()) {
-            return;
-        }
-        let pause = Pause::default();
-        self.direct_watch = pause.clone();
+        let Some(pause) = self.remote_pods.start(Instant::now()) else { return };
         self.follow_on_demand(ENDPOINTS, |reader| reader.follow_remote_pods(pause));
         self.follow_on_demand(CHANGE_FEED, SharedReader::follow_change_feed);
         // The initial sync does not need the feed.
@@ -612,8 +373,8 @@ impl Reader {
     }
 
     fn take_own_endpoints(&mut self, _: &str, endpoints: Option<NodeEndpoints>) {
-        if let Some(version) = endpoints.as_ref().and_then(|it| it.metadata.resource_version.parse().ok()) {
-            self.change_feed.note_own_change(version, Instant::now());
+        if let Some(endpoints) = &endpoints {
+            self.remote_pods.note_own_endpoints(endpoints, Instant::now());
         }
         // During the initial sync, report what the previous agent published, for comparison with the current pods.
         if let Some(endpoints) = endpoints.clone().filter(|_| !self.is_synced) {
@@ -693,39 +454,48 @@ impl Reader {
                 reader.follow(CALICO_BLOCKS, resources::ipam_blocks(), Reader::take_calico_block)
             });
         }
-        let labels = if name == self.name { None } else { node.as_ref().map(|node| node.labels().clone()) };
-        self.update(name.parse().map(|name| Update::UnmigratedNode(name, labels)));
-        self.unmigrated.take_node(name, node);
-        self.refresh_unmigrated(name);
-        self.note_sharing();
+        let updates = self.migration.take_node(name, node, &mut self.nodes);
+        self.update_migration(updates);
     }
 
     fn take_calico_block(&mut self, name: &str, block: Option<IpamBlock>) {
-        for node in self.unmigrated.take_block(name, block.as_ref()) {
-            self.refresh_unmigrated(&node);
+        let (updates, task) = self.migration.take_block(name, block, &mut self.nodes);
+        self.update_nodes(updates);
+        if let Some(task) = task {
+            self.write(task);
         }
-        let is_mirror =
-            block.as_ref().is_some_and(|block| block.is_mirror() && block.node() == Some(&self.name));
-        if !is_mirror || block.as_ref().is_some_and(|block| !block.is_full()) {
-            self.write(Write::CheckMirror(name.into()));
-        }
-        let foreign = if is_mirror { None } else { block };
-        let foreign = foreign.map(|block| (block.cidr(), block.node().and_then(|node| node.parse().ok())));
-        self.update([Update::CalicoBlock(name.into(), foreign)]);
     }
 
-    /// Represents a Node as the previous network describes it, for as long as it has no NodeState.
-    fn refresh_unmigrated(&mut self, name: &str) {
-        let has_agent = self.nodes.has_agent(name);
-        let peers = if has_agent { Vec::new() } else { self.unmigrated.peers(name) };
-        let old = self.nodes.unmigrated_peers(name);
-        let mut updates = self.nodes.take_unmigrated(name, &peers);
-        updates.extend(self.unmigrated_pods.move_node(name, &old, &self.nodes.unmigrated_peers(name)));
-        if !has_agent && let Some(key) = ObjectKey::new(ObjectKind::Node, name) {
-            let bgp = self.unmigrated.get(name).and_then(KubeNode::calico_node);
-            updates.push(Update::Object(key, bgp.map(Object::Node).map(Arc::new)));
+    /// Handles an event of the watch of all Pods. Returns false once the last node has migrated.
+    fn take_unmigrated_pod(&mut self, event: Event<Option<AttachedPod>>) -> bool {
+        if !self.migration.is_migrating() {
+            self.migration.forget_pods();
+            self.on_demand.remove(UNMIGRATED_PODS);
+            self.end_list(UNMIGRATED_PODS);
+            return false;
         }
-        updates.iter().for_each(|update| self.load_balancers.take_update(update));
+        self.take(UNMIGRATED_PODS, event, |reader, name, pod| {
+            let updates = reader.migration.take_pod(name, pod.flatten(), &reader.nodes);
+            reader.update(updates);
+        })
+    }
+
+    /// Reports updates after which the migration may have begun or ended.
+    fn update_migration(&mut self, updates: Vec<Update>) {
+        self.update_nodes(updates);
+        if let Some(task) = self.migration.changed_sharing() {
+            self.write(task);
+        }
+        if self.migration.needs_pods() {
+            self.follow_on_demand(UNMIGRATED_PODS, SharedReader::follow_unmigrated_pods);
+        }
+    }
+
+    /// Reports updates of nodes, whose addresses no LoadBalancer Service may get.
+    fn update_nodes(&mut self, updates: Vec<Update>) {
+        for update in &updates {
+            self.load_balancers.take_update(update);
+        }
         self.update(updates);
     }
 
@@ -745,19 +515,6 @@ impl Reader {
             None => self.service_ranges.remove(name),
         };
         self.update([Update::ServiceRanges(self.service_ranges.values().flatten().copied().collect())]);
-    }
-
-    /// Makes the writer describe this node to the previous network during a migration. If the network enforces policies, also
-    /// starts watching the Pods of that network's nodes.
-    fn note_sharing(&mut self) {
-        let sharing = self.unmigrated.sharing();
-        if sharing != self.sharing {
-            self.sharing = sharing;
-            self.write(Write::Sharing(sharing));
-        }
-        if self.has_policy && self.unmigrated.is_migrating() {
-            self.follow_on_demand(UNMIGRATED_PODS, SharedReader::follow_unmigrated_pods);
-        }
     }
 
     fn note_sources(&mut self) {
@@ -788,12 +545,10 @@ impl Reader {
             self.follow_services_of_mesh();
         }
         if let Some(network) = versions.last().filter(|network| may_use_pod_cidrs(&network.name)) {
-            self.has_policy = versions.iter().any(|network| network.policy);
             self.write(Write::IgnorePodCidrs(network.ignore_pod_cidrs));
-            for node in self.unmigrated.take_network(network.clone()) {
-                self.refresh_unmigrated(&node);
-            }
-            self.note_sharing();
+            let has_policy = versions.iter().any(|network| network.policy);
+            let updates = self.migration.take_network(network.clone(), has_policy, &mut self.nodes);
+            self.update_migration(updates);
         }
         // Block the initial sync if a network has no valid version, because a starting agent would shut down its pods.
         // A newly created network other than `default` has no pods yet, so it does not block.
@@ -803,11 +558,12 @@ impl Reader {
         let has_changed = self.unreadable.note(ObjectKind::ClusterNetwork, name, blocks)
             | self.unreadable.set_uses_bgp(name, versions.iter().any(|network| network.bgp.is_some()));
         let needs_pods = proposal.as_ref().is_some_and(|it| remote_pods::are_needed(it, &versions));
-        self.remote_pods.set_network(name, needs_pods, Instant::now());
+        self.remote_pods.demand.set_network(name, needs_pods, Instant::now());
         self.watch_remote_pods();
         let change = name.parse().ok().map(|name| ClusterEvent::ProposedNetwork(name, proposal));
         // Before the initial sync, the agent enforces no policies and accepts no change anyway.
-        let change = if self.is_synced { change.and_then(|it| self.remote_pods.pass(it)) } else { change };
+        let change =
+            if self.is_synced { change.and_then(|it| self.remote_pods.demand.pass(it)) } else { change };
         change.into_iter().for_each(|change| self.report(change));
         if has_changed {
             self.report_sync_state();
@@ -831,7 +587,7 @@ impl Reader {
         let update = update.or_else(deletion);
         update.iter().for_each(|update| self.load_balancers.take_update(update));
         if let (ObjectKind::EgressGateway, Some(Update::Object(_, object))) = (kind, &update) {
-            self.remote_pods.set_gateway(name, object.as_deref(), Instant::now());
+            self.remote_pods.demand.set_gateway(name, object.as_deref(), Instant::now());
             self.watch_remote_pods();
         }
         match (update, name.parse()) {
@@ -878,10 +634,6 @@ impl Reader {
         self.complaints.extend(subject.zip(complaint));
         self.flush_complaints();
     }
-}
-
-fn parse<T: DeserializeOwned>(object: &RawValue) -> Result<T, String> {
-    serde_json::from_str(object.get()).map_err(|error| error.to_string())
 }
 
 /// Returns true if only cluster administrators write objects of this kind.

@@ -14,11 +14,9 @@ use crate::cluster::{BarrierAck, BarrierId, Unconfirmed};
 
 /// Key prefix of `apply --wait` requests (barriers). The key is `wait/ID-NUMBER`, and the value is the answers' prefix.
 pub(super) const WAITS: &str = "wait/";
-/// Key prefix of answers to a release 0.1.0 barrier (one with an empty value). Each agent writes `heard/ID-NUMBER/ID`.
-pub(super) const ANSWERS: &str = "heard/";
-/// Key prefix of answers to newer barriers. Watches on the whole store exclude it, because N answers sent to N agents
+/// Key prefix of answers to barriers. Watches on the whole store exclude it, because N answers sent to N agents
 /// would be N² events.
-pub(super) const PRIVATE_ANSWERS: &str = "~heard/";
+pub(super) const ANSWERS: &str = "~heard/";
 /// How long to wait for the agents' answers. It exceeds each agent's own timeout for `apply --wait`.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Extra waiting time, so that the lease of an agent that was already down at the start has certainly expired.
@@ -29,9 +27,8 @@ const NODES: &str = "node/";
 type Answers = BTreeMap<String, BarrierAck>;
 
 /// Returns the ID of the barrier that is stored under [`WAITS`]. The ID is also the key prefix for its answers.
-pub(super) fn barrier(name: &str, value: &[u8]) -> BarrierId {
-    let prefix = if value == PRIVATE_ANSWERS.as_bytes() { PRIVATE_ANSWERS } else { ANSWERS };
-    BarrierId(format!("{prefix}{name}"))
+pub(super) fn barrier(name: &str) -> BarrierId {
+    BarrierId(format!("{ANSWERS}{name}"))
 }
 
 impl KvCluster {
@@ -60,22 +57,16 @@ impl KvCluster {
     /// Writes the barrier and collects the answers. Also returns the names of the running nodes by ID. A node counts as
     /// running if it answers or still has its lease.
     fn ask_all(&self, barrier: &str) -> Result<(BTreeMap<String, String>, Answers), StoreError> {
-        // Watch both prefixes, because agents of release 0.1.0 always answer under `ANSWERS`.
-        let prefixes = [ANSWERS, PRIVATE_ANSWERS].map(|prefix| format!("{prefix}{barrier}/"));
-        let mut watches = Vec::new();
-        for prefix in &prefixes {
-            watches.push(self.store.watch(prefix, self.store.list(prefix)?.revision)?);
-        }
+        let prefix = format!("{ANSWERS}{barrier}/");
+        let mut watch = self.store.watch(&prefix, self.store.list(&prefix)?.revision)?;
         let mut names = self.live_leases()?;
-        let (key, value) = (format!("{WAITS}{barrier}"), PRIVATE_ANSWERS.as_bytes());
+        let (key, value) = (format!("{WAITS}{barrier}"), ANSWERS.as_bytes());
         self.store.put(&key, value, Expect::Absent, Durability::Crash)?;
         let deadline = Instant::now() + ANSWER_TIMEOUT + LEASE_EXPIRY_MARGIN;
         let mut answers = Answers::new();
         while !names.keys().all(|id| answers.contains_key(id)) && Instant::now() < deadline {
-            sleep_until_changed(&watches, deadline);
-            for (watch, prefix) in watches.iter_mut().zip(&prefixes) {
-                answers.extend(watch.changes()?.iter().filter_map(|change| answer(prefix, change)));
-            }
+            sleep_until_changed(watch.as_ref(), deadline);
+            answers.extend(watch.changes()?.iter().filter_map(|change| answer(&prefix, change)));
         }
         if !names.keys().all(|id| answers.contains_key(id)) {
             let live = self.live_leases()?;
@@ -86,20 +77,17 @@ impl KvCluster {
 
     fn forget(&self, barrier: &str) -> Result<(), StoreError> {
         self.store.delete(&format!("{WAITS}{barrier}"), Expect::Any)?;
-        for prefix in [ANSWERS, PRIVATE_ANSWERS] {
-            for entry in self.store.list(&format!("{prefix}{barrier}/"))?.entries {
-                self.store.delete(&entry.key, Expect::Any)?;
-            }
+        for entry in self.store.list(&format!("{ANSWERS}{barrier}/"))?.entries {
+            self.store.delete(&entry.key, Expect::Any)?;
         }
         Ok(())
     }
 }
 
-fn sleep_until_changed(watches: &[Box<dyn Watch>], deadline: Instant) {
+fn sleep_until_changed(watch: &dyn Watch, deadline: Instant) {
     let left = deadline.saturating_duration_since(Instant::now());
     let timeout = PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX);
-    let mut fds: Vec<PollFd<'_>> =
-        watches.iter().map(|watch| PollFd::new(watch.as_fd(), PollFlags::POLLIN)).collect();
+    let mut fds = [PollFd::new(watch.as_fd(), PollFlags::POLLIN)];
     // An interrupted poll only causes one extra check for changes.
     let _ = poll(&mut fds, timeout);
 }
@@ -171,11 +159,5 @@ mod tests {
         let seen: Vec<&str> = changes.iter().map(Change::key).collect();
         assert!(matches!(seen.as_slice(), [barrier] if barrier.starts_with(WAITS)), "{seen:?}");
         agents.iter().for_each(|agent| agent.stop());
-    }
-
-    #[test]
-    fn barriers_of_release_0_1_0_are_answered_under_the_old_prefix() {
-        assert_eq!(barrier("1-0", b""), BarrierId("heard/1-0".into()));
-        assert_eq!(barrier("1-0", PRIVATE_ANSWERS.as_bytes()), BarrierId("~heard/1-0".into()));
     }
 }

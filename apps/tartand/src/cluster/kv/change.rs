@@ -2,8 +2,8 @@
 //! Agents [hold back](super::change_gate) those objects until the record is gone.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
@@ -22,8 +22,6 @@ use crate::state::unix_millis;
 
 /// The key prefix of change records.
 pub(super) const CHANGES: &str = "change/";
-/// The schema generation of release 0.1.0, the oldest whose agents may share this store.
-const OLDEST_GENERATION: u32 = 0;
 /// The age from which a record's writer is assumed to have failed. It leaves room for differences between clocks.
 const ABANDONED_MS: u64 = 300_000;
 /// The age from which a record is removed although its change was never repeated.
@@ -74,15 +72,15 @@ impl ChangeWriter {
         is_remembered: IsRemembered<'_>,
     ) -> Result<Vec<Option<Action>>, Failure> {
         let read = |key: &str| Ok(store.get(key).map_err(store_failure)?.map(|entry| entry.value));
-        let plan = WritePlan::new(edits, OLDEST_GENERATION, &read, is_remembered)?;
+        let plan = WritePlan::new(edits, &read, is_remembered)?;
         for (key, value) in &plan.writes {
             check_value(key, value.as_deref().unwrap_or_default()).map_err(store_failure)?;
         }
         if plan.writes.len() > 1 {
             let key = format!("{CHANGES}{:016x}", random_u64());
-            self.running.lock().unwrap_or_else(PoisonError::into_inner).insert(key.clone());
+            self.running.lock().insert(key.clone());
             let outcome = self.write_with_record(store, &key, &plan);
-            self.running.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+            self.running.lock().remove(&key);
             outcome?;
         } else {
             write_entries(store, &plan).map_err(store_failure)?;
@@ -121,7 +119,7 @@ impl ChangeWriter {
         for entry in store.list(CHANGES)?.entries {
             let Ok(record) = serde_json::from_slice::<ChangeRecord>(&entry.value) else { continue };
             let has_failed = if record.node == self.node {
-                !self.running.lock().unwrap_or_else(PoisonError::into_inner).contains(&entry.key)
+                !self.running.lock().contains(&entry.key)
             } else {
                 record.is_abandoned(unix_millis()) || !has_agent(store, &record.node)?
             };

@@ -17,13 +17,14 @@ mod watcher;
 mod writer;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, LeaveResult};
 use tartan_model::NodeId;
@@ -221,7 +222,7 @@ impl ClusterBackend for KvCluster {
     fn stop(&self) {
         // Sending fails only if the thread has already exited.
         let _ = self.writes.send(Write::Stop);
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let writer = self.writer.lock().take();
         if writer.is_some_and(|writer| writer.join().is_err()) {
             error!("the thread that writes to the store has panicked");
         }

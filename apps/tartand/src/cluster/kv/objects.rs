@@ -2,42 +2,39 @@
 
 use tartan_api::rpc::Failure;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
-use tartan_store::{Entry, EntryKey, Store};
+use tartan_store::Store;
 
 use crate::cluster::entry::not_found;
 use crate::cluster::kv::store_failure;
-use crate::cluster::separate;
+use crate::cluster::separate::read_object;
 
 pub(super) fn get(store: &dyn Store, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
-    let read = |entry: &Entry| Object::from_stored(kind, &entry.value).ok();
+    let value_of = |key: &str| Ok(store.get(key).map_err(store_failure)?.map(|entry| entry.value));
     let Some(name) = name else {
-        let entries = store.list(kind.prefix()).map_err(store_failure)?.entries;
-        return entries.iter().filter_map(read).map(|object| with_settings(store, object)).collect();
+        let mut objects = Vec::new();
+        for entry in store.list(kind.prefix()).map_err(store_failure)?.entries {
+            objects.extend(read_object(kind, &entry.value, value_of)?);
+        }
+        return Ok(objects);
     };
     let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
-    let entry = store.get(&EntryKey::Object(key).to_string()).map_err(store_failure)?;
-    let object = entry.as_ref().and_then(read).ok_or_else(|| not_found(kind, name))?;
-    Ok(vec![with_settings(store, object)?])
-}
-
-/// Adds the separately stored settings to a ClusterNetwork. Returns other objects unchanged.
-fn with_settings(store: &dyn Store, object: Object) -> Result<Object, Failure> {
-    let Object::ClusterNetwork(mut network) = object else { return Ok(object) };
-    let [egress_to_node, transport] = separate::keys(&network.metadata.name).map(|key| store.get(&key));
-    let values = [egress_to_node.map_err(store_failure)?, transport.map_err(store_failure)?];
-    separate::restore(&mut network, values.each_ref().map(|entry| Some(entry.as_ref()?.value.as_slice())));
-    Ok(Object::ClusterNetwork(network))
+    let value = value_of(&key.to_string())?.ok_or_else(|| not_found(kind, name))?;
+    let object = read_object(kind, &value, value_of)?.ok_or_else(|| not_found(kind, name))?;
+    Ok(vec![object])
 }
 
 #[cfg(test)]
 mod tests {
     use tartan_api::verb::Action;
+    use tartan_decide::Update;
     use tartan_objects::object::parse;
-    use tartan_store::Sqlite;
+    use tartan_store::{Durability, EntryKey, Expect, Sqlite};
 
     use super::*;
+    use crate::cluster::Edit;
+    use crate::cluster::edits::WritePlan;
+    use crate::cluster::entry::EntryReader;
     use crate::cluster::kv::change::ChangeWriter;
-    use crate::cluster::{Edit, entry};
 
     fn write(store: &Sqlite, edit: Edit) -> Result<Action, Failure> {
         Ok(ChangeWriter::new("n1".into()).write(store, &[edit], &|_| false)?[0].unwrap())
@@ -73,30 +70,68 @@ mod tests {
 ---
 {apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: web}, spec: {rules: [{}]}}";
 
-    /// Newer settings are stored separately, because agents of release 0.1.0 may read the same store.
-    #[test]
-    fn newer_network_settings_are_stored_separately_and_merged_on_read() {
-        const OLD: &str = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}";
-        let folder = tempfile::tempdir().unwrap();
+    fn network(spec: &str) -> Object {
+        let head = "apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}";
+        parse("n.yaml", &format!("{{{head}, spec: {{services: false, {spec}}}}}")).unwrap().remove(0)
+    }
+
+    /// Returns a store with a network as release 0.4.0 splits it.
+    fn store_with_split_network(folder: &tempfile::TempDir, transport: &str) -> Sqlite {
         let store = Sqlite::open(&folder.path().join("s.db")).unwrap();
-        let network = |spec: &str| parse("n.yaml", &format!("{OLD}, spec: {{{spec}}}}}")).unwrap().remove(0);
-        let sealed = network("paths: [vxlan, sleeve], encryption: required");
-        let kind = ObjectKind::ClusterNetwork;
-        assert_eq!(put(&store, &sealed), Ok(Action::Created));
-        assert_eq!(put(&store, &sealed), Ok(Action::Unchanged));
-        assert_eq!(get(&store, kind, Some("default")), Ok(vec![sealed]));
-        let kept = store.list(kind.prefix()).unwrap().entries.remove(0);
-        assert_eq!(Object::from_stored(kind, &kept.value).unwrap(), network("paths: [vxlan]"));
-        let with_mesh = network("paths: [vxlan], policy: true, serviceMesh: true");
-        assert_eq!(put(&store, &with_mesh), Ok(Action::Configured));
-        let kept = store.list(kind.prefix()).unwrap().entries.remove(0);
-        assert_eq!(Object::from_stored(kind, &kept.value).unwrap(), network("paths: [vxlan], policy: true"));
-        assert_eq!(get(&store, kind, None), Ok(vec![with_mesh]));
-        let plain = network("paths: [vxlan]");
-        assert_eq!(put(&store, &plain), Ok(Action::Configured));
-        assert_eq!(get(&store, kind, None), Ok(vec![plain]));
-        assert_eq!(delete(&store, kind, "default"), Ok(Action::Deleted));
-        assert_eq!(store.list("").unwrap().entries.iter().filter(|it| it.key.contains("default")).count(), 1);
+        put(&store, &network("paths: [vxlan]")).unwrap();
+        for (key, value) in [("egress-to-node/default", "\"allow\""), ("transport/default", transport)] {
+            store.put(key, value.as_bytes(), Expect::Any, Durability::Crash).unwrap();
+        }
+        store
+    }
+
+    #[test]
+    fn a_split_network_is_read_whole_and_a_change_stores_one_entry() {
+        let folder = tempfile::tempdir().unwrap();
+        let store =
+            store_with_split_network(&folder, r#"{"paths":["vxlan","sleeve"],"encryption":"required"}"#);
+        let settings = "paths: [vxlan, sleeve], encryption: required, egressToNode: allow";
+        assert_eq!(get(&store, ObjectKind::ClusterNetwork, None), Ok(vec![network(settings)]));
+        let revision = store.list("").unwrap().revision;
+        assert_eq!(put(&store, &network(settings)), Ok(Action::Unchanged));
+        assert_eq!(store.list("").unwrap().revision, revision);
+
+        let changed = network(&format!("{settings}, mtu: 1300"));
+        let read = |key: &str| Ok(store.get(key).unwrap().map(|entry| entry.value));
+        let plan = WritePlan::new(&[Edit::Put(changed.clone().into())], &read, &|_| false).unwrap();
+        let writes: Vec<(&str, bool)> =
+            plan.writes.iter().map(|(key, value)| (key.as_str(), value.is_some())).collect();
+        assert_eq!(
+            writes,
+            [("network/default", true), ("egress-to-node/default", false), ("transport/default", false)]
+        );
+        // The command is interrupted after its first write, and repeated.
+        store
+            .put("network/default", plan.writes[0].1.as_ref().unwrap(), Expect::Any, Durability::Crash)
+            .unwrap();
+        assert_eq!(put(&store, &changed), Ok(Action::Configured));
+        assert_eq!((read("egress-to-node/default"), read("transport/default")), (Ok(None), Ok(None)));
+        assert_eq!(get(&store, ObjectKind::ClusterNetwork, Some("default")), Ok(vec![changed]));
+    }
+
+    #[test]
+    fn a_network_with_an_unreadable_part_is_unreadable_until_it_is_applied() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = store_with_split_network(&folder, r#"{"encryption":"requ"#);
+        let read_all = || {
+            let (mut reader, mut batch) = (EntryReader::default(), Vec::new());
+            for entry in store.list("").unwrap().entries {
+                let key = EntryKey::parse(&entry.key).unwrap();
+                match reader.update(key, Some(&entry.value)) {
+                    Ok(update) => batch.extend(update),
+                    Err(error) => error.withdraw_network(&mut batch),
+                }
+            }
+            batch
+        };
+        assert!(read_all().is_empty(), "the agent gets no network without its encryption");
+        assert_eq!(put(&store, &network("paths: [vxlan]")), Ok(Action::Configured));
+        assert!(matches!(read_all()[..], [Update::Network(_, Some(_))]));
     }
 
     #[test]
@@ -109,7 +144,8 @@ mod tests {
             assert_eq!(put(&store, &object), Ok(Action::Unchanged));
             assert_eq!(get(&store, kind, Some(&name)), Ok(vec![object]));
             let entry = store.list(kind.prefix()).unwrap().entries.remove(0);
-            let update = entry::update(EntryKey::parse(&entry.key).unwrap(), Some(&entry.value));
+            let update =
+                EntryReader::default().update(EntryKey::parse(&entry.key).unwrap(), Some(&entry.value));
             assert!(update.unwrap().is_some(), "{kind}");
             assert_eq!(delete(&store, kind, &name), Ok(Action::Deleted));
             assert_eq!(get(&store, kind, None), Ok(Vec::new()));

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use crate::cluster::IdentityTaken;
 use crate::cluster::entry::encode;
-use crate::cluster::kv::barrier::{ANSWERS, PRIVATE_ANSWERS, WAITS};
+use crate::cluster::kv::barrier::{ANSWERS, WAITS};
 use crate::cluster::kv::{LEASE, live_members};
 use crate::machine::{Fingerprint, FingerprintMatch};
 use crate::node::Identity;
@@ -173,7 +173,7 @@ fn read(entry: &Entry) -> Option<Claim> {
 
 /// Deletes the `apply --wait` requests that this node's previous agent left in the store. No client awaits them.
 fn forget_barriers(id: NodeId, store: &dyn Store) -> Result<(), StoreError> {
-    for prefix in [WAITS, ANSWERS, PRIVATE_ANSWERS] {
+    for prefix in [WAITS, ANSWERS] {
         for entry in store.list(&format!("{prefix}{id}-"))?.entries {
             store.delete(&entry.key, Expect::Any)?;
         }

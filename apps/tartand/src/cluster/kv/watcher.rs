@@ -15,7 +15,7 @@ use tartan_store::{Change, EntryKey, Listing, Store, StoreError};
 use tracing::{info, warn};
 
 use super::describe;
-use crate::cluster::entry::update;
+use crate::cluster::entry::EntryReader;
 use crate::cluster::kv::barrier::{WAITS, barrier};
 use crate::cluster::kv::change_gate::ChangeGate;
 use crate::cluster::kv::recovery::StoreRecovery;
@@ -40,6 +40,7 @@ pub(super) struct Watcher {
     writes: Sender<Write>,
     recovery: StoreRecovery,
     gate: ChangeGate,
+    reader: EntryReader,
     /// The error for each object that cannot be parsed because it is corrupt or from a newer release, by key.
     unreadable: BTreeMap<String, String>,
     /// The last logged error, while the store is unreachable.
@@ -61,6 +62,7 @@ impl Watcher {
             writes,
             recovery,
             gate: ChangeGate::default(),
+            reader: EntryReader::default(),
             unreadable: BTreeMap::new(),
             failure: None,
         }
@@ -205,7 +207,7 @@ impl Watcher {
             if let Change::Put(entry) = &change
                 && let Some(name) = entry.key.strip_prefix(WAITS)
             {
-                barriers.push(barrier(name, &entry.value));
+                barriers.push(barrier(name));
                 continue;
             }
             let consequences = self.recovery.implied_deletions(&change);
@@ -229,11 +231,12 @@ impl Watcher {
             return Flow::Continue(());
         }
         let Some(parsed) = EntryKey::parse(key) else { return Flow::Continue(()) };
-        let is_object = matches!(parsed, EntryKey::Object(_));
-        let is_part_of_object = parsed.clone().into_object().is_some();
-        self.unreadable.remove(key);
-        match update(parsed, value) {
-            Ok(Some(update)) if is_part_of_object => {
+        let object = parsed.clone().into_object().map(|object| object.to_string());
+        if let Some(object) = &object {
+            self.unreadable.remove(object);
+        }
+        match self.reader.update(parsed, value) {
+            Ok(Some(update)) if object.is_some() => {
                 objects.push(update);
                 Flow::Continue(())
             }
@@ -242,8 +245,9 @@ impl Watcher {
             Err(error) => {
                 // The agent keeps the previous value of an entry that cannot be parsed.
                 warn!("{error}");
-                if is_object {
-                    self.unreadable.insert(key.clone(), error.to_string());
+                error.withdraw_network(objects);
+                if let Some(object) = object {
+                    self.unreadable.insert(object, error.to_string());
                 }
                 Flow::Continue(())
             }

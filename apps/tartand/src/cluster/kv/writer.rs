@@ -16,7 +16,7 @@ use tartan_store::{
 use tracing::{info, warn};
 
 use super::describe;
-use crate::cluster::entry::{encode, update};
+use crate::cluster::entry::{EntryReader, encode};
 use crate::cluster::kv::recovery::Restore;
 use crate::cluster::kv::refused::RefusedWrites;
 use crate::cluster::kv::registration::register;
@@ -331,7 +331,9 @@ impl Writer {
     /// Reports the current owner of a block after a lost claim, so that the agent claims a different block next.
     fn report_owner(&self, claim: &Claim, key: EntryKey) -> Result<(), StoreError> {
         let entry = self.store.get(&key.to_string())?;
-        if let Ok(Some(update)) = update(key, entry.as_ref().map(|entry| entry.value.as_slice())) {
+        if let Ok(Some(update)) =
+            EntryReader::default().update(key, entry.as_ref().map(|entry| entry.value.as_slice()))
+        {
             self.report(ClusterEvent::Update(update));
         }
         self.report(ClusterEvent::Update(Update::ClaimLost(claim.network.clone())));

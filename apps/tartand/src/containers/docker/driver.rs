@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tartan_api::cni::{Add, Added, AddedRoute};
@@ -225,7 +226,7 @@ impl Driver {
         }
         let mac = interface.mac_address.map_or_else(random_mac, Ok)?;
         let (created, ips) = (Instant::now(), ips.map(|ip| ip.address()).collect());
-        let mut endpoints = self.endpoints();
+        let mut endpoints = self.endpoints.lock();
         endpoints.retain(|_, endpoint| endpoint.created.elapsed() < ENDPOINT_LIFETIME);
         endpoints.insert(endpoint_id, Endpoint { created, ips, mac, options, has_ports, is_joined: false });
         Ok(json!(CreatedEndpoint::new(interface.mac_address.is_none().then_some(mac))))
@@ -235,7 +236,7 @@ impl Driver {
     /// later, and moves the interface there.
     fn join(&self, asked: &Join, until: Instant) -> Result<Value, Failure> {
         self.shared.has_joined.store(true, Ordering::Relaxed);
-        let endpoint = self.endpoints().get_mut(&asked.endpoint_id).and_then(|endpoint| {
+        let endpoint = self.endpoints.lock().get_mut(&asked.endpoint_id).and_then(|endpoint| {
             (!std::mem::replace(&mut endpoint.is_joined, true)).then(|| endpoint.clone())
         });
         let endpoint = endpoint.ok_or_else(|| {
@@ -309,7 +310,8 @@ impl Driver {
             self.shared.ports.publish(&interface, &ranges, until)
         };
         let has_both = interface.has_ipv6 && interface.host_ports.iter().any(|port| port.address.is_none());
-        let is_second = self.endpoints().get(&asked.endpoint_id).is_some_and(|endpoint| !endpoint.has_ports);
+        let is_second =
+            self.endpoints.lock().get(&asked.endpoint_id).is_some_and(|endpoint| !endpoint.has_ports);
         match (asked.options.is_ipv4_only, has_both) {
             (true, _) => publish(Some(Family::Ipv4)),
             (false, true) => publish(Some(Family::Ipv6)),
@@ -365,7 +367,7 @@ impl Driver {
 
     /// Handles `DeleteEndpoint`. dockerd has already moved the interface back to the node's network namespace.
     fn delete(&self, asked: &DeleteEndpoint, until: Instant) -> Result<Value, Failure> {
-        self.endpoints().remove(&asked.endpoint_id);
+        self.endpoints.lock().remove(&asked.endpoint_id);
         if let Some(interface) = self.interface(&asked.endpoint_id, until)? {
             self.shared.delete(interface.key, until)?;
         }
@@ -391,10 +393,6 @@ impl Driver {
         answer: impl FnOnce(&View<'_>) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         self.shared.inbox.ask(Needs::NOTHING, time_left(until), answer)
-    }
-
-    fn endpoints(&self) -> MutexGuard<'_, BTreeMap<String, Endpoint>> {
-        self.endpoints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -12,10 +12,11 @@ mod settings;
 mod watch;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_model::AttachmentKey;
 
@@ -63,7 +64,7 @@ impl Shared {
 
     /// Stops the watcher from creating networks, and waits for a creation that is in progress.
     pub(super) fn stop_making_networks(&self) {
-        *self.makes_networks.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        *self.makes_networks.lock() = false;
     }
 
     /// Binds the ports that a previous agent published. Waits until the event loop runs.

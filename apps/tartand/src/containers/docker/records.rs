@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -49,12 +49,12 @@ impl NetworkRecords {
     }
 
     pub(super) fn get(&self, network: &str) -> NetworkRecord {
-        self.lock().get(network).copied().unwrap_or_default()
+        self.records.lock().get(network).copied().unwrap_or_default()
     }
 
     /// Stores or removes a record. It is in effect even if the file cannot be written.
     pub(super) fn set(&self, network: &str, record: Option<NetworkRecord>) -> io::Result<()> {
-        let mut records = self.lock();
+        let mut records = self.records.lock();
         let old = match record {
             Some(record) => records.insert(network.to_owned(), record),
             None => records.remove(network),
@@ -66,9 +66,5 @@ impl NetworkRecords {
         written.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot write {}: {error}", self.path.display()))
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, NetworkRecord>> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -7,9 +7,9 @@ use std::convert::Infallible;
 use std::fs;
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -403,7 +403,7 @@ impl Watcher {
         if self.awaits_pools || is_right && !is_full {
             return Ok(None);
         }
-        let makes_networks = self.shared.makes_networks.lock().unwrap_or_else(PoisonError::into_inner);
+        let makes_networks = self.shared.makes_networks.lock();
         self.shared.is_making_network.store(true, Ordering::Relaxed);
         let problem = network::ensure(&self.docker, networks, pools, *makes_networks);
         self.shared.is_making_network.store(false, Ordering::Relaxed);

@@ -83,7 +83,8 @@ fn a_new_network_that_conflicts_does_not_displace_an_existing_one() {
 fn an_ippool_on_the_nodes_subnet_is_not_accepted() {
     let server = start_server();
     let site = Site::new(server.kubeconfig(), "n".into());
-    edit(&server, &site, "default", json!({"preset": "calico"}));
+    // The simulated uplink has no address that a route could use as its source.
+    edit(&server, &site, "default", json!({"preset": "calico", "nodeSourceAddress": "block"}));
     server.put("/api/v1/namespaces/default", json!({}));
     server.define(STORED, "ippools");
     server.put(&format!("{STORED}/ippools/good"), json!({"spec": {"cidr": "10.244.0.0/16"}}));

@@ -1,8 +1,8 @@
 //! The Kubernetes cluster that a test runs in.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tartan_store_kube::{KubeClient, KubeConfig, Resource};
 
@@ -32,7 +32,7 @@ pub(crate) fn on_each_cluster(name: &str, test: impl Fn(&Site)) {
     let server = start_server();
     test(&Site::new(server.kubeconfig(), "n".into()));
     if let Some(config) = std::env::var_os(KUBECONFIG_VARIABLE) {
-        let _turn = REAL_CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = REAL_CLUSTER_LOCK.lock();
         test(&Site::new(config.into(), format!("{name}-{}", std::process::id())));
     }
 }

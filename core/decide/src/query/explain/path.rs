@@ -146,8 +146,7 @@ fn unused_load_balancer_address(world: &World, address: IpAddr) -> Option<String
     is_unused.then(|| format!("no Service has {address}, which is in the LoadBalancer pool {pool}"))
 }
 
-/// Returns a message if an address is in a pool but no pod has it. Returns `None` if the list of pods may be incomplete:
-/// nodes of older releases write their pods to the store only in networks with policy and in layer 2 networks.
+/// Returns a message if an address is in a pool but no pod has it. Returns `None` if the list of pods may be incomplete.
 fn unused_address(world: &World, address: IpAddr) -> Option<String> {
     let network = world.networks.containing(address)?;
     let local = world.local.id();

@@ -120,7 +120,6 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
             .filter(|node| *node != world.local.id() && trace.query.protocol.has_ports())
             .and_then(|node| addresses::node_name(world, node))
             .cloned(),
-        encrypted: is_encrypted,
         probe: None,
         allowed_backends: None,
         fast_path: is_cached && !trace.is_denied() && trace.problem().is_none(),

@@ -1,4 +1,4 @@
-//! Upgrades the Debian packages of earlier builds on two hosts, while their pods exchange packets.
+//! Upgrades the Debian package of the previous release on two hosts and returns to it, while their pods exchange packets.
 
 mod traffic;
 
@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use tartan_scenarios::package::{PACKAGE, pack};
-use tartan_scenarios::{EarlierBuild, lock, programs};
+use tartan_scenarios::{lock, previous_release, programs};
 use tartan_vm::{Cache, Machine, Release};
 use tempfile::TempDir;
 
@@ -38,46 +38,31 @@ fn package() {
     let _lock = lock();
     let packed = pack(&programs());
     let new = std::env::var_os(PACKAGE_VARIABLE).map_or(packed.path().join(PACKAGE), Into::into);
-    let builds = [
-        ("cd32f305", EarlierBuild::Release0_3),
-        ("24696540", EarlierBuild::Release0_2),
-        ("54023dff", EarlierBuild::FourPresets),
-    ];
-    for (commit, build) in builds {
-        let Some(old) = build.package() else { return };
-        for spec in NETWORKS {
-            let start = Instant::now();
-            let site = Site::start(&old.join(PACKAGE), &new);
-            let is_previous_release = build == EarlierBuild::Release0_3;
-            let sent = change_under_traffic(&site, spec, is_previous_release);
-            let change = if is_previous_release { "upgrade from and downgrade to" } else { "upgrade from" };
-            let what = format!("Package {change} commit {commit}, `{spec}`");
-            crate::row(&what, &format!("0 of {sent} lost"), "0 lost", start);
-        }
+    let Some(old) = previous_release::programs() else { return };
+    for spec in NETWORKS {
+        let start = Instant::now();
+        let site = Site::start(&old.join(PACKAGE), &new);
+        let sent = change_under_traffic(&site, spec);
+        let what = format!("Package upgrade from and downgrade to {}, `{spec}`", previous_release::VERSION);
+        crate::row(&what, &format!("0 of {sent} lost"), "0 lost", start);
     }
 }
 
-/// Upgrades one host after the other. The previous release also gets Services and a rule by name, and is installed again at
-/// the end. Asserts that no probe is lost, and returns their number.
-fn change_under_traffic(site: &Site, spec: &str, is_previous_release: bool) -> u64 {
-    let has_policy = spec != NETWORKS[0];
-    let resolvers =
-        if is_previous_release { format!(", trustedResolvers: [{RESOLVER}]") } else { String::new() };
-    run(&site.hosts[0], &format!("create_network '{spec}{resolvers}'"));
+/// Upgrades one host after the other, and then downgrades them. Asserts that no probe is lost, and returns their number.
+fn change_under_traffic(site: &Site, spec: &str) -> u64 {
+    run(&site.hosts[0], &format!("create_network '{spec}, trustedResolvers: [{RESOLVER}]'"));
     site.on_both("eventually tartan status");
+    let has_policy = spec != NETWORKS[0];
     let mut traffic = Traffic::between_pods(site);
     if has_policy {
         traffic.add_policy(site);
     }
-    if is_previous_release {
-        traffic.add_service(site);
-    }
-    if is_previous_release && has_policy {
+    traffic.add_service(site);
+    if has_policy {
         traffic.add_rule_by_name(site);
     }
     sleep(PHASE);
-    let packages: &[&str] = if is_previous_release { &["new", "old"] } else { &["new"] };
-    for package in packages {
+    for package in ["new", "old"] {
         for host in &site.hosts {
             println!("{:?}: installing the {package} package", traffic.age());
             run(host, &format!("change_package /site/{package}.deb"));

@@ -4,7 +4,7 @@ use anyhow::Result;
 use serde_json::Value;
 use tartan_objects::apiserver::read;
 use tartan_objects::calico::difference;
-use tartan_objects::network::{EgressToNode, MissingPolicyTypes};
+use tartan_objects::network::EgressToNode;
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 use tartan_policy::analysis::OfflineCluster;
 
@@ -94,7 +94,7 @@ pub(super) fn check<'a>(
     }
     objects.extend(workloads.filter_map(|object| read(kind_of(object)?, object.clone()).ok()));
     for warning in
-        OfflineCluster::new(&objects).felix_warnings().into_iter().filter(|warning| !warning.is_correction)
+        OfflineCluster::new(&objects).felix_warnings().into_iter().filter(|warning| warning.allows_more)
     {
         findings
             .warnings
@@ -112,14 +112,12 @@ fn lenient_settings(Installation { network, .. }: &Installation) -> Vec<&'static
             "the cluster has policies that neither network enforces, and `kubectl tartan status` will report that as unhealthy",
         ];
     }
-    let mut warnings = Vec::new();
-    if network.egress_to_node != Some(EgressToNode::Policy) {
-        warnings.push("egress policies will not cover a pod's own node, unless the ClusterNetwork has `egressToNode: policy`");
+    if network.egress_to_node == EgressToNode::Allow {
+        return vec![
+            "egress policies will not cover a pod's own node, unless the ClusterNetwork has `egressToNode: policy`",
+        ];
     }
-    if network.missing_policy_types != Some(MissingPolicyTypes::Both) {
-        warnings.push("Calico's policies without types will allow more, unless the ClusterNetwork has `missingPolicyTypes: both`");
-    }
-    warnings
+    Vec::new()
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ fn announcement(
         report
             .add(subject, kept(if advertisements.is_empty() { "not announced" } else { "announced by BGP" }));
     } else if layer2.iter().any(|it| it.interfaces.is_empty()) {
-        report.add(subject, kept("announced by ARP and NDP, in the uplink's subnet or, with announceOnAllInterfaces, in any interface's"));
+        report.add(subject, kept("announced by ARP and NDP, on the interface that has its subnet"));
     } else {
         if interfaces.len() > 1 {
             report.add(subject, changed("each node uses only one of its advertisements' spec.interfaces"));

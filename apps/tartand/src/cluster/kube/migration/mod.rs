@@ -7,9 +7,10 @@ mod nodes;
 mod peer;
 mod pods;
 mod sharing;
+mod watch;
 
 pub(super) use mirrors::Mirrors;
-pub(super) use nodes::UnmigratedNodes;
 pub(super) use peer::Peer;
-pub(super) use pods::{AttachedPod, UnmigratedPods};
+pub(super) use pods::AttachedPod;
 pub(super) use sharing::Sharing;
+pub(super) use watch::Watch;

@@ -76,12 +76,6 @@ impl UnmigratedNodes {
         Family::ALL.into_iter().filter_map(peer).collect()
     }
 
-    /// Returns true if some node may have addresses from Calico's blocks.
-    pub(crate) fn has_calico(&self) -> bool {
-        self.network.as_ref().is_none_or(|network| network.bgp.is_some())
-            && self.nodes.values().any(has_calico_address)
-    }
-
     /// Returns true if some node runs the previous network, or is about to run it again.
     pub(crate) fn is_migrating(&self) -> bool {
         self.nodes.iter().any(|(name, node)| {

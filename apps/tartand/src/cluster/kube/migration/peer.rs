@@ -29,7 +29,7 @@ impl Peer {
             labels: node.labels().clone().into(),
             sleeve: None,
             unreachable: None,
-            // List all object kinds as known, or the node would count as an old agent.
+            // With a lower generation, `status` would ask for an upgrade of the node.
             knows: KNOWN_KINDS,
             health: None,
             loans: None,

@@ -12,7 +12,6 @@ pub(crate) const RETIRED_KEYS: [&str; 3] =
 pub fn with_absent_keys(stored: &Value, is_kubernetes: bool) -> Value {
     let is_uplink = is_kubernetes && stored["preset"] == "calico";
     let mut spec = json!({
-        "egressToNode": "policy",
         "encryption": if stored["preset"] == "weave" { "required" } else { "off" },
         "wireguardFallback": stored["authentication"] == "nodeKeys",
         "lookupRenewal": true,
@@ -24,6 +23,10 @@ pub fn with_absent_keys(stored: &Value, is_kubernetes: bool) -> Value {
         "missingPolicyTypes": "both",
         "announceOnAllInterfaces": true,
     });
+    // Without policies, the key has no effect.
+    if stored["preset"] != "flannel" {
+        spec["egressToNode"] = json!("policy");
+    }
     for (key, value) in stored.as_object().unwrap() {
         if !RETIRED_KEYS.contains(&key.as_str()) {
             spec[key] = value.clone();

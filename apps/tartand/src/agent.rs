@@ -205,6 +205,11 @@ impl<K: NodeKernel> Agent<K> {
         }
     }
 
+    /// Makes the agent record in a file that the underlay needs UDP checksums, for the next agent.
+    pub(crate) fn keep_checksum_need_in(&mut self, file: PathBuf) {
+        self.prober.keep_checksum_need_in(file);
+    }
+
     /// Lets the agent use the path `wireguard`.
     pub(crate) fn use_wireguard(&mut self, config: WireGuardConfig) {
         if let Some(kernel) = self.kernel.kernel().real() {
@@ -354,7 +359,7 @@ impl<K: NodeKernel> Agent<K> {
             self.tunnel.settle(&mut self.state, &mut self.kernel, now);
             self.wireguard.settle(&mut self.state, &self.kernel, now);
             timer.lap("tunnel");
-            self.kernel.settle_fast_path(self.state.world(), !self.prober.needs_checksums(), now);
+            self.kernel.settle_fast_path(self.state.world(), self.prober.may_omit_checksums(now), now);
             self.conntrack.settle(&mut self.state, self.kernel.kernel(), now);
             self.services.settle(&mut self.state, &mut self.kernel, &self.cluster, now);
             let is_connected = self.cluster.connection().is_ok();

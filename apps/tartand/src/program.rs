@@ -44,6 +44,7 @@ const EXIT_STORE_UNREACHABLE: u8 = 3;
 
 /// Runs the agent with this process's arguments and environment. `commit` is the Git commit that it was built from.
 pub fn main(commit: &str) -> ExitCode {
+    systemd::table_owners::close_passed();
     use_one_arena();
     // Only packaging needs `--man-page`, so it is not a documented flag.
     if std::env::args().nth(1).is_some_and(|word| word == "--man-page") {
@@ -170,6 +171,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
     };
     let mut agent = Agent::build(parts, Instant::now())?;
     agent.keep_gateways_in(config.run_dir.join("gateways.json"));
+    agent.keep_checksum_need_in(config.state_dir.join("needs-checksums"));
     agent.read_lookups(config.run_dir.join("lookups.json"));
     agent.use_wireguard(WireGuardConfig {
         key_file: config.state_dir.join("wireguard.key"),
@@ -227,8 +229,14 @@ fn run(config: &Config) -> anyhow::Result<End> {
 
 /// Restores a Kubernetes node's state directory if it is lost, and returns the backup to maintain.
 fn restore_state(config: &Config) -> anyhow::Result<Option<Backup>> {
+    // The removal of the Debian package spares a directory with this mark, even while the agent is down.
+    let mark = config.state_dir.join("kubernetes");
     if !matches!(config.store, StoreUrl::Kubernetes(_)) {
+        let _ = std::fs::remove_file(mark);
         return Ok(None);
+    }
+    if let Err(error) = std::fs::write(&mark, "") {
+        warn!(target: LOG, "cannot write {}: {error}", mark.display());
     }
     let backup = Backup::new(&config.run_dir, &config.state_dir);
     Journal::restore(&config.state_dir, &backup).context("cannot open or restore the node's pod records")?;
@@ -305,6 +313,7 @@ fn block_signals() -> anyhow::Result<SignalFd> {
 fn open_kernel(config: &Config) -> anyhow::Result<Kernel> {
     let mut kernel = Kernel::open(Marks::Node)
         .context("cannot access the kernel's network configuration; tartand must run as root")?;
+    systemd::table_owners::take_over(&mut kernel);
     kernel.use_sysctls_below(config.sysctl_dir.clone());
     kernel.save_settings_in(config.state_dir.join("sysctls.json"));
     kernel.record_forwarding_in(config.run_dir.join("forwarding"));

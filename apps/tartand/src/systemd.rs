@@ -1,5 +1,7 @@
 //! Integration with systemd: readiness and watchdog notifications (sd_notify(3)), and log levels (sd-daemon(3)).
 
+pub mod table_owners;
+
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Stderr, Write, stderr};
 use std::os::linux::net::SocketAddrExt;
@@ -68,11 +70,7 @@ impl Watchdog {
 /// Sends a state to the service manager, and returns true on success. If the manager's queue is full, blocks if
 /// `may_wait` and fails otherwise.
 fn send(manager: &OsStr, state: &str, may_wait: bool) -> bool {
-    let address = match manager.as_bytes() {
-        [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
-        _ => SocketAddr::from_pathname(manager),
-    };
-    let sent = address.and_then(|address| {
+    let sent = address_of(manager).and_then(|address| {
         let socket = UnixDatagram::unbound()?;
         socket.set_nonblocking(!may_wait)?;
         socket.send_to_addr(state.as_bytes(), &address)
@@ -81,6 +79,13 @@ fn send(manager: &OsStr, state: &str, may_wait: bool) -> bool {
         debug!("cannot notify the service manager: {error}");
     }
     sent.is_ok()
+}
+
+fn address_of(manager: &OsStr) -> io::Result<SocketAddr> {
+    match manager.as_bytes() {
+        [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
+        _ => SocketAddr::from_pathname(manager),
+    }
 }
 
 /// Returns true if standard error goes to the systemd journal, which adds its own timestamps (systemd.exec(5)).

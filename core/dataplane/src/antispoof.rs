@@ -10,7 +10,7 @@ use crate::nftables::{
 };
 use crate::reason::{Reason, deny, reasons};
 use crate::reserved::mark::SEEN;
-use crate::reserved::priority::{AFTER_BRIDGE_NETFILTER, GUARDS};
+use crate::reserved::priority::{AFTER_BRIDGE_NETFILTER, FRAMES_SEEN, GUARDS};
 use crate::{Parts, by_family, masquerade, strays};
 
 /// The MAC address that frames on a pod's link may come from.
@@ -33,7 +33,7 @@ pub static VNIS: Set = Set::new("vnis", &[Port, Vni]).listed_as(&VNI);
 /// The bridge ports in hairpin mode, each paired with itself.
 pub static HAIRPIN_PORTS: Set = Set::new("ports", &[IfName, IfName]);
 
-pub(crate) const SEEN_CHAIN: &str = "seen";
+pub(crate) const SEEN_CHAIN: &str = "seen_by_ip";
 pub(crate) const PORT: [Field; 2] = [Field::Protocol, Field::DestinationPort];
 pub(crate) const VNI: [Field; 2] = [Field::DestinationPort, Field::Vni];
 const ICMP: &[u8] = &[1];
@@ -143,7 +143,7 @@ pub(crate) fn mark_seen() -> Chain {
     Chain::filter(
         SEEN_CHAIN,
         Hook::Forward,
-        GUARDS,
+        FRAMES_SEEN,
         vec![vec![is(Field::Iifname, DEVICES), Statement::Mark(SEEN)]],
     )
 }

@@ -12,7 +12,7 @@ use crate::reserved::mark::PASSING;
 use crate::reserved::priority::GUARDS;
 
 /// The value of `meta iifkind` and `meta oifkind` for a bridge.
-const BRIDGE: &[u8] = b"bridge\0";
+pub(crate) const BRIDGE: &[u8] = b"bridge\0";
 
 /// The host configuration that determines which pod traffic may pass Docker's firewall.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -78,6 +78,6 @@ impl DockerHost {
 }
 
 /// Matches the whole name of a link, not only a prefix.
-fn is_link(field: Field, link: &IfName) -> Statement {
+pub(crate) fn is_link(field: Field, link: &IfName) -> Statement {
     is(field, [link.as_str().as_bytes(), &[0]].concat())
 }

@@ -8,8 +8,8 @@ use tartan_model::{Family, Protocol};
 use crate::nftables::Field::{Destination, Source};
 use crate::nftables::KeyType::{self, Address, Port};
 use crate::nftables::{
-    ByFamily, Chain, DEVICES, DROP, Data, Element, Field, Hook, PODS, Set, Statement, TableFamily, Value,
-    goto, is, is_family,
+    ACCEPT, ByFamily, Chain, DEVICES, DROP, Data, Element, Field, Hook, PODS, Set, Statement, TableFamily,
+    Value, goto, is, is_family,
 };
 use crate::reserved::priority::{self, GUARDS, SOURCE_NAT};
 use crate::{Row, by_family};
@@ -88,9 +88,12 @@ pub(crate) fn chains() -> Vec<Chain> {
     let to_loopback = [PODS, DEVICES].map(|link| {
         vec![is(Field::Iifname, link), is_ipv4(), is(Field::Ipv4DestinationHead, LOOPBACK), DROP]
     });
+    // The kernel would reject another machine's packet to a loopback address only after the translation.
+    let mut arriving = vec![vec![is_ipv4(), is(Field::Ipv4DestinationHead, LOOPBACK), ACCEPT]];
+    arriving.extend(to_this_host());
     vec![
         Chain::new("to_host_port", redirects.concat()),
-        Chain::nat(CHAIN, Hook::Prerouting, priority::HOST_PORTS, to_this_host()),
+        Chain::nat(CHAIN, Hook::Prerouting, priority::HOST_PORTS, arriving),
         Chain::nat("host_ports_out", Hook::Output, priority::HOST_PORTS, to_this_host()),
         Chain::nat("host_ports_back", Hook::Postrouting, SOURCE_NAT, [hairpin, from_loopback].concat()),
         Chain::filter("loopback", Hook::Prerouting, GUARDS, to_loopback.into()),

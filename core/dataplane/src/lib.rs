@@ -6,6 +6,7 @@
 //! it with the real kernel.
 
 pub mod antispoof;
+pub mod cacheable;
 mod datapath;
 mod denial;
 mod diff;
@@ -13,6 +14,7 @@ mod docker;
 mod effect;
 pub mod egress;
 mod esp;
+pub mod exposure;
 mod fast_path;
 pub mod firewall;
 mod foreign_nat;
@@ -65,7 +67,7 @@ pub use row::{
 pub use rows::{Keyed, Rows};
 pub use ruleset::{Parts, Ruleset};
 pub use step::{Step, StepError};
-pub use strays::{TUNNEL_TAG, receiver_tag};
+pub use strays::{TUNNEL_TAG, is_receiver_tag, receiver_tag};
 pub use tartan_model::Protocol;
 pub use tracked::{ConnectionOrigin, TrackedConnection};
 pub use xfrm::{EspKey, XFRM_REQID, XfrmKey, XfrmPolicy, XfrmRow, XfrmState};

@@ -12,7 +12,7 @@ pub use rule::{
     ACCEPT, CtDirection, CtState, DROP, Field, RETURN, Rule, Statement, Verdict, goto, is, is_address,
     is_family, is_not, is_port, jump,
 };
-pub(crate) use rule::{BROADCAST, DEVICES, ICMP, ICMPV6, IGMP, MULTICAST, PODS, TCP, UDP};
+pub(crate) use rule::{BROADCAST, DEVICES, ICMP, ICMPV6, IGMP, MULTICAST, PODS, TCP, UDP, halves};
 pub use set::{ByFamily, Data, KeyType, Set};
 
 /// The name of a set or chain.

@@ -8,13 +8,14 @@
 //!
 //! A connection is evaluated in three lookups: the pod's address selects an [`Identity`], the server port selects a
 //! [`PeerSet`], and the peer's address selects the verdict. An allowed connection stores the current [`Epoch`] in its
-//! conntrack mark, and is not evaluated again until the epoch changes.
+//! conntrack labels, and is not evaluated again until the epoch changes.
 //!
 //! Traffic from a local pod to a remote pod is also checked here against the remote pod's policies, because this node
 //! knows which pod has a local address before the other nodes do ([`RemoteRow`]).
 //!
 //! The node's own network interfaces are bound to identities too, separately for each stage ([`HostBinding`]).
 
+mod epoch;
 mod hosts;
 mod remote;
 pub mod rules;
@@ -28,64 +29,14 @@ use serde::Serialize;
 use tartan_model::{Cidr, IfName, Mac};
 pub use tartan_model::{Direction, Stage, StageVerdict};
 
+pub use epoch::{Epoch, EpochLevel};
 pub use hosts::{FailsafeRule, HostBinding};
 pub use remote::{RemoteKey, RemotePorts, RemoteRow};
-
-use crate::reserved::mark;
 
 /// The name of the nftables table. Its family is `inet`.
 pub const TABLE: &str = "tartan-policy";
 /// The name of the copy that enforces the policies while [`TABLE`] is replaced.
 pub const TEMPORARY_TABLE: &str = "tartan-policy-temporary";
-
-/// A generation number of the policies, from 1 to 32767, that allowed connections store in their conntrack mark. If a
-/// connection's mark has no epoch or an old one, its next packet is evaluated against the policies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-pub struct Epoch(u16);
-
-impl Epoch {
-    /// The highest epoch, after which the numbers wrap around to 1.
-    pub const LAST: Epoch = Epoch(0x7fff);
-    /// The first epoch in the upper half of the range.
-    const MIDDLE: u16 = 0x4000;
-
-    /// Converts a counter that starts at 0 to an epoch, wrapping around after [`Epoch::LAST`].
-    pub const fn of(number: u64) -> Epoch {
-        // The remainder is below 0x7fff, so neither the cast nor the addition overflows.
-        Epoch((number % Epoch::LAST.0 as u64) as u16 + 1)
-    }
-
-    /// Returns the epoch's number, from 1 to 32767.
-    pub const fn number(self) -> u16 {
-        self.0
-    }
-
-    /// Returns the conntrack mark for this epoch.
-    pub const fn mark(self) -> u32 {
-        (self.0 as u32) << mark::EPOCH.trailing_zeros()
-    }
-
-    /// Returns the epoch in a conntrack mark, if it has one.
-    pub fn of_mark(mark: u32) -> Option<Epoch> {
-        u16::try_from((mark & mark::EPOCH) >> mark::EPOCH.trailing_zeros())
-            .ok()
-            .filter(|number| *number != 0)
-            .map(Epoch)
-    }
-
-    /// Returns true if this epoch is older than `other`, allowing for wraparound. This works because a conntrack mark
-    /// is never older than half of the epoch range plus one.
-    pub const fn precedes(self, other: Epoch) -> bool {
-        let distance = other.0.wrapping_sub(self.0) & Epoch::LAST.0;
-        distance != 0 && distance <= Epoch::MIDDLE
-    }
-
-    /// Returns true if the epoch is in the upper half of the range. Before the epoch enters a half, the agent clears
-    /// that half's conntrack marks, which are left over from the previous cycle.
-    pub const fn is_upper(self) -> bool {
-        self.0 >= Epoch::MIDDLE
-    }
-}
 
 /// Identifies a [`PeerSet`] (a map from addresses to verdicts) by a hash of its definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -163,15 +114,12 @@ pub struct PolicyTable {
     /// The stages at which policies apply to the node's own interfaces. If the set is empty, host policies add no cost
     /// per packet. Otherwise it contains [`Stage::Local`], and [`Stage::BeforeDnat`] implies [`Stage::Forwarded`].
     pub stages: BTreeSet<Stage>,
-    /// True while no policy exists. The table then omits the rules that `nft` cannot load from its own listing.
-    #[serde(skip)]
-    pub is_idle: bool,
 }
 
 impl PolicyTable {
     /// Returns true if the static rules are intact, and `new` needs the same ones.
     pub fn has_rules_of(&self, new: &PolicyTable) -> bool {
-        self.intact && self.stages == new.stages && self.is_idle == new.is_idle
+        self.intact && self.stages == new.stages
     }
 }
 

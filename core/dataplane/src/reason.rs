@@ -28,7 +28,7 @@ pub enum Reason {
     Dhcp,
     /// A tunnel packet sent to a node by a pod, or by a host that is not a cluster node.
     Tunnel,
-    /// A packet to a control port that is reserved for traffic between nodes.
+    /// A packet to a control port that is reserved for traffic between nodes, or to a store without authentication.
     Control,
     /// A frame that is neither IP nor ARP, has a VLAN tag, or has headers that cannot be parsed.
     Other,
@@ -36,10 +36,14 @@ pub enum Reason {
     Across,
     /// Unencrypted pod traffic on the underlay, in a network that requires encryption.
     Plain,
+    /// A connection from another machine to a port of a pod that is not published, or to the name server.
+    Unpublished,
+    /// A packet that the host would not have forwarded without Tartan.
+    Transit,
 }
 
 impl Reason {
-    pub const ALL: [Reason; 13] = [
+    pub const ALL: [Reason; 15] = [
         Reason::Mac,
         Reason::Ipv4,
         Reason::Ipv6,
@@ -53,6 +57,8 @@ impl Reason {
         Reason::Other,
         Reason::Across,
         Reason::Plain,
+        Reason::Unpublished,
+        Reason::Transit,
     ];
 
     /// Returns the set that counts the packets denied for this reason, by interface.
@@ -91,6 +97,8 @@ impl Reason {
             Reason::Other => named!("other"),
             Reason::Across => named!("across"),
             Reason::Plain => named!("plain"),
+            Reason::Unpublished => named!("unpublished"),
+            Reason::Transit => named!("transit"),
         }
     }
 }

@@ -6,23 +6,20 @@ use std::ops::RangeInclusive;
 /// The priorities of Tartan's routing rules, and the IDs of its routing tables.
 pub const ROUTING: RangeInclusive<u32> = 8400..=8499;
 
-/// Bits of the packet mark and of the conntrack mark.
+/// Bits of the packet mark. Tartan's rules neither read nor write the conntrack mark.
 pub mod mark {
     /// The IP hooks have seen this bridged frame, so policies were applied to it.
     pub const SEEN: u32 = 0x0100_0000;
     /// Marks a packet that Tartan's rule in Docker's table must accept.
     pub const PASSING: u32 = 0x0200_0000;
-    /// A pre-DNAT policy allowed the packet.
-    pub const PRE_DNAT_ALLOWED: u32 = 0x0400_0000;
+    /// An untracked or pre-DNAT policy allowed the packet.
+    pub const ALLOWED_EARLY: u32 = 0x0400_0000;
     /// A policy tier's chain allowed the connection.
     pub const TIER_ALLOWED: u32 = 0x0800_0000;
     /// The frame is not addressed to its receiver, and its priority holds the receiver's tag.
     pub const STRAY: u32 = 0x1000_0000;
     /// The packet must leave the cluster through an egress gateway.
     pub const EGRESS: u32 = 0x2000_0000;
-
-    /// The bits of the conntrack mark that hold the generation number of the policies.
-    pub const EPOCH: u32 = 0x7fff_0000;
 }
 
 /// Priorities of base chains, lowest first. For comparison, conntrack runs at -200, DNAT at -100, most firewalls at 0
@@ -35,13 +32,17 @@ pub mod priority {
     pub const NAME_SERVER_REPLIES: i32 = -450;
     /// Anti-spoofing and isolation. Fragments are not reassembled yet, but are useless without the first one.
     pub const GUARDS: i32 = -350;
+    /// Limits forwarding, after the guards have counted the packets for pods.
+    pub const TRANSIT: i32 = -340;
+    /// Keeps the packets that policies evaluate tracked, before another program's `NOTRACK` rule sees them.
+    pub const KEEP_TRACKED: i32 = -310;
     /// Exempts tunnel packets from conntrack (`NF_IP_PRI_RAW`).
     pub const TUNNEL_NOTRACK: i32 = -300;
     /// Records DNS queries after the guards, and before DNAT.
     pub const LOOKUP_QUERIES: i32 = -295;
     pub const HOST_POLICY_UNTRACKED: i32 = -290;
-    /// Host policies run after conntrack, and before any translation on the same hook.
-    pub const HOST_POLICY_BEFORE_NAT: i32 = -150;
+    /// Host policies run after conntrack and the table `mangle`, and before any translation on the same hook.
+    pub const HOST_POLICY_BEFORE_NAT: i32 = -140;
     /// DNS redirection runs before the DNAT of Docker and of host ports, because the first DNAT rule that matches wins.
     pub const NAME_SERVER_DNAT: i32 = -110;
     /// The DNAT of Services runs before kube-proxy's, so that a takeover is complete at once.
@@ -77,6 +78,8 @@ pub mod priority {
     pub const LOOKUP_ANSWERS: i32 = 200;
     /// Checks the source of packets for an egress gateway after all NAT.
     pub const EGRESS_GUARD: i32 = 300;
+    /// Marks bridged frames after other programs' rules, which may overwrite the whole mark.
+    pub const FRAMES_SEEN: i32 = 900;
     /// Changes the port of DNS queries after every filter has seen port 53.
     pub const NAME_SERVER_QUERIES: i32 = 1000;
 }
@@ -120,7 +123,7 @@ mod tests {
             let distinct: BTreeSet<i64> = all.iter().map(|(_, value)| *value).collect();
             assert!(all.len() >= 5 && distinct.len() == all.len(), "{all:?}");
         }
-        for (name, bit) in values("mark").into_iter().filter(|(name, _)| *name != "EPOCH") {
+        for (name, bit) in values("mark") {
             assert!(bit.count_ones() == 1 && bit & !0x7f00_0000 == 0, "{name}");
         }
         assert!(values("metric").iter().all(|(_, metric)| (8400..=8499).contains(metric)));

@@ -8,7 +8,7 @@ use serde::Serialize;
 use tartan_model::Attachment;
 
 use crate::nftables::{Table, TableFamily};
-use crate::{DockerHost, antispoof, egress, host_ports, masquerade, plain, querier, services};
+use crate::{DockerHost, antispoof, egress, exposure, host_ports, masquerade, plain, querier, services};
 
 /// The chains and sets of Tartan's nftables tables, except the policy table, as one kernel object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -71,7 +71,12 @@ impl Ruleset {
     /// Returns the three main tables and then the features' tables, including those that the node does not
     /// [need](Parts::needs). With `uses_bpf`, BPF programs do anti-spoofing for routed pods and the node in place of
     /// chains, using the same elements. `docker` adds the chains that are needed alongside Docker's firewall.
-    pub fn tables(&self, uses_bpf: bool, docker: Option<&DockerHost>) -> Vec<Table> {
+    pub fn tables(
+        &self,
+        uses_bpf: bool,
+        docker: Option<&DockerHost>,
+        forwarding: &exposure::Forwarding,
+    ) -> Vec<Table> {
         let parts = self.parts.unwrap_or_default();
         let mut inet = antispoof::inet(parts, uses_bpf);
         if parts.masquerade || parts.host_ports {
@@ -87,6 +92,10 @@ impl Ruleset {
         bridge.chains.push(querier::chain());
         let main = [bridge, antispoof::arp(), inet].map(antispoof::with_counters);
         let mut features = self.features.to_vec();
+        let has_nat = features.iter().any(|table| [services::TABLE, egress::TABLE].contains(&table.id));
+        if let Some(table) = features.iter_mut().find(|table| table.id == exposure::TABLE) {
+            exposure::add_host_chains(table, forwarding, has_nat || parts.masquerade || parts.host_ports);
+        }
         if let Some(docker) = docker {
             for table in &mut features {
                 if table.id == services::TABLE {

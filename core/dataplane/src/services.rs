@@ -20,7 +20,7 @@ use crate::nftables::{Element, Set, TableId, Value};
 pub use rules::table;
 pub(crate) use rules::translated;
 use sets::FrontendSets;
-pub use sets::{CLIENTS, OWNED};
+pub use sets::{CLIENT_PORTS, CLIENTS, OWNED};
 pub use slots::{MAX_ENDPOINTS, stable_hash};
 
 pub const TABLE: TableId = TableId::inet("tartan.services");
@@ -189,12 +189,4 @@ pub fn known_frontends(mut read: impl FnMut(&'static Set) -> Vec<Element>) -> Ve
         }
     }
     all
-}
-
-/// Returns the affinity ID and the endpoint in an element of [`CLIENTS`].
-pub fn remembered(element: &Element) -> Option<(u32, SocketAddr)> {
-    let [_, Value::Mark(id), Value::Address(address), Value::Port(port)] = *element.values else {
-        return None;
-    };
-    Some((id, SocketAddr::new(address, port)))
 }

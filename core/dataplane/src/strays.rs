@@ -45,6 +45,11 @@ pub fn receiver_tag(address: IpAddr) -> Ipv4Addr {
     Ipv4Addr::from_bits(0xe800_0000 | ((bits ^ prefix) & MASK) as u32)
 }
 
+/// Returns true if an address is in the range of [`receiver_tag`].
+pub fn is_receiver_tag(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(address) if address.to_bits() >> 27 == 0xe800_0000 >> 27)
+}
+
 /// Returns the chain that tags frames with their receiver before the IP hooks see them.
 pub(crate) fn chain() -> Chain {
     let [no_broadcast, no_multicast] = [BROADCAST, MULTICAST].map(|kind| is_not(Field::PacketType, kind));

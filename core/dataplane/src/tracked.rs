@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::policy::Epoch;
+use crate::policy::EpochLevel;
 
 /// A conntrack entry. For ICMP, the client's port is the identifier, and the server's is `type * 256 + code`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,8 +24,8 @@ pub struct TrackedConnection {
     /// True if conntrack has marked the entry as assured. For TCP, this means that the handshake is complete.
     pub is_assured: bool,
     pub origin: ConnectionOrigin,
-    /// The generation of the policies in which the connection was last allowed.
-    pub allowed_in: Option<Epoch>,
+    /// The generation of the policies in which the connection was last allowed. Unknown once conntrack has forgotten it.
+    pub allowed_in: Option<EpochLevel>,
     /// The bytes sent by the client and by the server, including IP headers. `None` if they were not counted.
     pub bytes: Option<[u64; 2]>,
 }

@@ -27,8 +27,9 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         Update::StoreServers(servers) => {
             world.local.set_store_servers(servers);
             invalidate_local_hosts(world);
-            dirty([Scope::Node])
+            if world.local.is_store_open() { dirty(world.scopes()) } else { dirty([Scope::Node]) }
         }
+        Update::StoreIsOpen => all_dirty_if(world.local.set_store_open(), world),
         Update::ServiceRanges(ranges) => {
             world.local.set_service_ranges(ranges);
             Effects::default()

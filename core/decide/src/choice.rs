@@ -2,7 +2,7 @@
 //! into kernel objects.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tartan_dataplane::policy::PolicyRow;
@@ -105,6 +105,10 @@ pub struct NodeChoice {
     pub fallback_resolvers: Vec<(IpAddr, IpAddr)>,
     /// True if any pod has an internal interface.
     pub has_internal_pods: bool,
+    /// The servers of a store without authentication, which pods may not reach.
+    pub open_store: BTreeSet<SocketAddr>,
+    /// The ports on which that store runs on this node.
+    pub open_store_ports: BTreeSet<u16>,
 }
 
 /// The desired devices, addresses and routes of one network on this node.
@@ -176,6 +180,10 @@ pub struct PeerChoice {
     pub id: NodeId,
     /// The peer's underlay addresses.
     pub addresses: Vec<IpAddr>,
+    /// True if the peer needs an exception to reach the pods of closed networks.
+    pub is_admitted: bool,
+    /// Further addresses of the peer at which pods could reach a store without authentication.
+    pub open_store: Vec<SocketAddr>,
     /// One entry for each network and selected path.
     pub routes: Vec<PeerRoutes>,
     /// The peer's blocks, if encryption is required. They get blackhole routes, so that packets are dropped while there

@@ -16,6 +16,7 @@ use crate::bgp::gaps;
 use crate::ipam::{blocks, request};
 use crate::lower::endpoint::{has_loopback_ports, host_mac, own_gateway};
 use crate::networks::{egress, pools};
+use crate::open_store;
 use crate::paths::{Traffic, pool_containing};
 use crate::policy::{table, warnings};
 use crate::workloads::names::other_names;
@@ -80,6 +81,7 @@ fn decide_node(world: &World) -> Decision {
     }
     let by_routers = world.local.router_links().iter().flat_map(|link| &link.addresses);
     let name_servers = dns::name_servers(world);
+    let own_addresses: Vec<IpAddr> = own.iter().flat_map(Node::all_addresses).collect();
     let choice = NodeChoice {
         enable_ipv6_on_lo: on_loopback && world.local.marks_addresses()
             || name_servers.iter().any(IpAddr::is_ipv6),
@@ -120,6 +122,8 @@ fn decide_node(world: &World) -> Decision {
         services: world.services.table().cloned(),
         has_gateways: world.gateways.is_active(),
         has_internal_pods: world.workloads.interfaces().any(Endpoint::is_internal),
+        open_store: open_store::servers(world),
+        open_store_ports: open_store::ports_on(world, &own_addresses),
     };
     // The node's previous entry names the addresses that it has borrowed. That entry stays until they are known again.
     let knows_loans =
@@ -326,10 +330,13 @@ fn decide_peer(world: &World, id: &NodeId) -> Decision {
         peer.nat(family).is_some()
             && own.as_ref().is_some_and(|own| tartan_paths::is_translated(own, peer, family))
     };
-    let addresses =
+    let addresses: Vec<IpAddr> =
         peer.all_addresses().filter(|address| !of_pod(address) && !is_elsewhere(address)).collect();
     let blackholed = paths::blackholed_blocks(world, id);
-    decision.choice = Some(Choice::Peer(PeerChoice { id: *id, addresses, routes, blackholed }));
+    let is_admitted = !world.workloads.reports_own_pods();
+    let open_store = open_store::aliases(world, &addresses);
+    decision.choice =
+        Some(Choice::Peer(PeerChoice { id: *id, addresses, is_admitted, open_store, routes, blackholed }));
     decision
 }
 

@@ -31,6 +31,7 @@ mod lower;
 mod maps;
 mod networks;
 mod objects;
+mod open_store;
 mod paths;
 mod peers;
 mod policy;

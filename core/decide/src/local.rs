@@ -39,6 +39,8 @@ pub struct LocalNode {
     unreachable: Vec<NodeId>,
     /// The servers of the cluster's store. Entries with port 53 are the DNS resolvers that are needed to find them.
     store_servers: BTreeSet<SocketAddr>,
+    /// True if the agent uses its store without credentials.
+    is_store_open: bool,
     /// The ranges from which Kubernetes assigns the addresses of Services.
     service_ranges: Vec<Cidr>,
     /// The host's DNS resolvers that containers can reach, in the host's order.
@@ -63,6 +65,7 @@ impl LocalNode {
             wireguard: None,
             unreachable: Vec::new(),
             store_servers: BTreeSet::new(),
+            is_store_open: false,
             service_ranges: Vec::new(),
             resolvers: Vec::new(),
             in_sync: false,
@@ -245,6 +248,14 @@ impl LocalNode {
 
     pub(crate) fn set_store_servers(&mut self, servers: BTreeSet<SocketAddr>) {
         self.store_servers = servers;
+    }
+
+    pub(crate) fn is_store_open(&self) -> bool {
+        self.is_store_open
+    }
+
+    pub(crate) fn set_store_open(&mut self) -> bool {
+        assign(&mut self.is_store_open, true)
     }
 
     pub(crate) fn set_in_sync(&mut self) -> bool {

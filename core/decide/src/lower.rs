@@ -16,7 +16,7 @@ use tartan_dataplane::plain::{ENCRYPTED_RANGES, ENCRYPTED_VNIS};
 use tartan_dataplane::reserved::metric;
 use tartan_dataplane::{
     Address, Link, LinkKind, NetnsToken, NextHops, Parts, Protocol, Route, RouteKind, Row, Ruleset,
-    Scope as AddressScope, Sysctl, SysctlKey, name_server,
+    Scope as AddressScope, Sysctl, SysctlKey, exposure, name_server,
 };
 use tartan_model::{Attachment, Cidr, Family, IfName, InterfaceAddress, Mac, Mtu};
 use tartan_objects::network::VxlanDriver;
@@ -61,13 +61,15 @@ pub fn lower(choice: &Choice, netns: Option<NetnsToken>) -> Vec<Row> {
 }
 
 fn lower_node(node: &NodeChoice) -> Vec<Row> {
-    let forward = node.forward.iter().map(|family| match family {
+    // The rules that limit forwarding come with the egress rules.
+    let forward = node.forward.iter().filter(|_| node.egress.is_some()).map(|family| match family {
         Family::Ipv4 => SysctlKey::Ipv4Forward,
         Family::Ipv6 => SysctlKey::Ipv6Forward,
     });
     let accept =
         node.accept_ra.iter().map(|link| Sysctl { key: SysctlKey::AcceptRa(link.clone()), value: 2 });
-    let from = node.forward_from.iter().cloned().map(SysctlKey::UplinkForward);
+    let from =
+        node.forward_from.iter().filter(|_| node.egress.is_some()).cloned().map(SysctlKey::UplinkForward);
     let loose = node.loose_rp_filter_on.iter().cloned().map(SysctlKey::UplinkRpFilter);
     let loopback =
         node.enable_ipv6_on_lo.then_some(Sysctl { key: SysctlKey::DisableIpv6(IfName::LOOPBACK), value: 0 });
@@ -142,6 +144,14 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
     if node.has_gateways {
         features.push(tartan_dataplane::egress::table());
     }
+    if let Some(out) = egress {
+        features.push(exposure::table(&exposure::Options {
+            forwarded: node.forward.clone(),
+            closes_pods: !out.closed.is_empty(),
+            guards_store: !node.open_store.is_empty(),
+            has_name_server: !node.name_servers.is_empty() || !node.fallback_resolvers.is_empty(),
+        }));
+    }
     let mut rows = vec![Row::Ruleset(Ruleset {
         intact: true,
         parts,
@@ -163,8 +173,19 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
         );
         let encrypted = out.pods.iter().filter(|_| node.refuses_plain);
         rows.extend(encrypted.map(|range| ENCRYPTED_RANGES.element(TableFamily::Inet, (*range, *range))));
+        for (sets, ranges) in [(&exposure::POOLS, &out.pods), (&exposure::CLOSED, &out.closed)] {
+            rows.extend(ranges.iter().map(|range| sets.element(exposure::TABLE, (*range, *range))));
+        }
+        rows.extend(out.admitted.iter().map(|pair| exposure::ADMITTED.element(exposure::TABLE, *pair)));
+        rows.extend(node.open_store.iter().map(store_guard));
+        let local_port = |port: &u16| exposure::LOCAL_STORE_PORTS.element(exposure::TABLE, (*port,));
+        rows.extend(node.open_store_ports.iter().map(local_port));
     }
     rows
+}
+
+fn store_guard(server: &SocketAddr) -> Row {
+    exposure::STORE.element(exposure::TABLE, (server.ip(), server.port()))
 }
 
 fn lower_network(network: &NetworkChoice) -> Vec<Row> {
@@ -317,7 +338,14 @@ fn lower_peer(peer: &PeerChoice) -> Vec<Row> {
         peer.addresses.iter().flat_map(|address| POD_TABLES.map(|table| NODES.element(table, (*address,))));
     let blackholed = peer.blackholed.iter().map(|block| Row::Route(blackhole(*block)));
     let routes = peer.routes.iter().flat_map(|routes| lower_routes(routes, Mac::of_node(&peer.id)));
-    nodes.chain(blackholed).chain(routes).collect()
+    let mut rows: Vec<Row> = nodes.chain(blackholed).chain(routes).collect();
+    if peer.is_admitted {
+        rows.extend(
+            peer.addresses.iter().map(|address| exposure::NODES.element(exposure::TABLE, (*address,))),
+        );
+    }
+    rows.extend(peer.open_store.iter().map(store_guard));
+    rows
 }
 
 fn lower_routes(routes: &PeerRoutes, mac: Mac) -> Vec<Row> {

@@ -39,6 +39,8 @@ pub enum Update {
     GossipsAt(tartan_model::Port),
     /// The servers of the cluster's store. Entries with port 53 are the DNS resolvers that are needed to find them.
     StoreServers(BTreeSet<SocketAddr>),
+    /// The store requires no credentials, so pods must not reach it.
+    StoreIsOpen,
     /// The ranges from which Kubernetes assigns the addresses of Services.
     ServiceRanges(Vec<Cidr>),
     /// The addresses of Kubernetes' DNS Service.

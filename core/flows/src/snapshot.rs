@@ -165,6 +165,8 @@ impl Snapshot {
 
 /// Returns the positions of the denials in `selected` whose connection a later policy has allowed again.
 fn lifted_denials(selected: &[&Arc<Entry>], allowed: &[Arc<Entry>]) -> Vec<usize> {
+    /// How much later than its packet a denial may be recorded.
+    const LOG_DELAY_US: u64 = 500_000;
     let key = |entry: &Entry| {
         let TrackedConnection { protocol, original: [client, _], translated: [_, server], .. } =
             entry.connection;
@@ -173,14 +175,19 @@ fn lifted_denials(selected: &[&Arc<Entry>], allowed: &[Arc<Entry>]) -> Vec<usize
     let mut denials: HashMap<_, Vec<_>> = HashMap::new();
     for (position, entry) in selected.iter().enumerate() {
         if let Some(epoch) = entry.denied_in {
-            denials.entry(key(entry)).or_default().push((position, epoch));
+            denials.entry(key(entry)).or_default().push((position, epoch, entry.connection));
         }
     }
     let mut lifted = BTreeSet::new();
     for entry in allowed.iter().filter(|_| !denials.is_empty()) {
-        let is_later = |epoch| entry.connection.allowed_in.is_some_and(|allowed| !allowed.precedes(epoch));
-        let same = denials.get(&key(entry)).into_iter().flatten();
-        lifted.extend(same.filter(|(_, epoch)| is_later(*epoch)).map(|(position, _)| *position));
+        let TrackedConnection { start_us, allowed_in, .. } = entry.connection;
+        for (position, epoch, denial) in denials.get(&key(entry)).into_iter().flatten() {
+            let began_later =
+                start_us >= denial.start_us && start_us.map(|start| start + LOG_DELAY_US) >= denial.end_us;
+            if began_later || allowed_in >= Some(epoch.level()) {
+                lifted.insert(*position);
+            }
+        }
     }
     lifted.into_iter().collect()
 }

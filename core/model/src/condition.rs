@@ -83,7 +83,7 @@ codes! {
         ContainerNameShared, ContainersStayedDown, DenialLogUnavailable, DnsAnswersMissed, DnsResolverNotTrusted,
         DnsLookupExpired, DockerDnsNotSet, DockerNetworkDiffers,
         DockerNetworksNotIsolated, DockerUnreachable, FamilyWithoutPool,
-        FlowLogNotSaved, FlowtableBypassesPolicy, ForwardingUnfiltered, HttpRulesWithoutEffect, IpPoolSharedWithCalico,
+        FlowLogNotSaved, FlowtableBypassesPolicy, HttpRulesWithoutEffect, IpPoolSharedWithCalico,
         IpPoolWithoutEffect, IpsecUnusable, KernelLockedDown, LeftoverRuleNeeded, LoadBalancerFailed,
         ManifestNotApplied, ManifestOmitsSettings, MeshMismatch, MeshVersion, MtuLowered, NamesBlocked,
         NamesNotServed, NamespacesWithoutIpPool, NobodyAsks, NodesLackKinds,

@@ -18,7 +18,6 @@ mod node;
 mod node_labels;
 mod order;
 mod pool;
-mod port_block;
 mod previous_network;
 mod protocol;
 mod service_role;
@@ -51,7 +50,6 @@ pub use order::Order;
 pub use pool::{
     MAX_RESERVATIONS, MIN_BLOCK_ADDRESSES, MIN_POOL_ADDRESSES, Pool, PoolAccess, PoolError, Reservation,
 };
-pub use port_block::PortBlock;
 pub use previous_network::PreviousDaemon;
 pub use protocol::{InvalidProtocol, ProtocolNumber};
 pub use service_role::{

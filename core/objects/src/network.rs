@@ -123,7 +123,8 @@ pub struct Spec {
     /// `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub masquerade: Option<bool>,
-    /// Up to 64 ranges outside the cluster to which traffic is not masqueraded. Default: none.
+    /// Up to 64 ranges outside the cluster to which traffic is not masqueraded, and which can connect to pods directly. Default:
+    /// none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub masquerade_exempt: Option<Vec<Cidr>>,
     /// The pods' MTU in bytes, or `auto`: the uplink's MTU minus the encapsulation overhead. Default: `auto`.

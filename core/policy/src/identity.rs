@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tartan_model::{Family, PortBlock};
+use tartan_model::Family;
 
 use crate::definition::{PeerDefinition, PeerSetDefinition, TierDefinition};
 use crate::form::{Direction, NamedPort, PeerMatch, Policy, Rule, Stage, Tier, TierDefault};
@@ -234,14 +234,8 @@ impl<'a> IdentityBuilder<'a> {
             let of_protocol = self.classes(*protocol, spans, &everywhere)?;
             classes.extend(of_protocol.into_iter().filter(|class| class.peer_set != otherwise));
         }
-        // Other nodes store a class of an ingress identity as one element per pair of port blocks.
-        let blocks = |range| PortBlock::cover(range).count();
-        let by_client = classes.iter().filter(|class| class.clients != ALL_PORTS);
-        let pairs: usize =
-            by_client.map(|class| blocks((class.first, class.last)) * blocks(class.clients)).sum();
-        let fits = self.context.direction == Direction::Egress || pairs <= MAX_PEERS;
         classes.shrink_to_fit();
-        fits.then_some(IdentityDefinition { classes, otherwise, exceeds_limit: false })
+        Some(IdentityDefinition { classes, otherwise, exceeds_limit: false })
     }
 
     /// Splits all ports of a protocol into port classes, at the boundaries of the rules' port ranges.

@@ -103,6 +103,8 @@ pub struct FlowCache {
     changes: MapHandle,
     options: CacheOptions,
     generation: u32,
+    /// True from [`FlowCache::pause`] until [`FlowCache::configure`].
+    is_paused: bool,
     last_change: u32,
     seed: u32,
 }
@@ -175,6 +177,7 @@ impl CacheLoader {
             changes: handle_of(&object, "changes")?,
             options: CacheOptions::default(),
             generation: 0,
+            is_paused: false,
             last_change: 0,
             seed: RandomState::new().hash_one(()) as u32,
         };
@@ -206,10 +209,10 @@ impl FlowCache {
     /// # Errors
     /// Fails if the kernel refuses the write.
     pub fn configure(&mut self, options: CacheOptions) -> Result<(), BpfError> {
-        if self.generation != 0 && options == self.options {
+        if self.generation != 0 && options == self.options && !self.is_paused {
             return Ok(());
         }
-        self.options = options;
+        (self.options, self.is_paused) = (options, false);
         self.invalidate()
     }
 
@@ -232,6 +235,17 @@ impl FlowCache {
     /// Fails if the kernel refuses the write.
     pub fn invalidate(&mut self) -> Result<(), BpfError> {
         self.write_settings(self.generation.wrapping_add(GENERATION_STEP).max(1))
+    }
+
+    /// Stops using and adding entries until the next [`FlowCache::configure`].
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses the write.
+    pub fn pause(&mut self) -> Result<(), BpfError> {
+        if std::mem::replace(&mut self.is_paused, true) {
+            return Ok(());
+        }
+        self.write_settings(self.generation)
     }
 
     /// Invalidates only the entries of these subjects.
@@ -261,7 +275,7 @@ impl FlowCache {
         let millis = |time: Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX).cast_unsigned();
         let CacheOptions { encapsulates, decapsulating_link, counts_bytes, source_ports, .. } = self.options;
         let words = [
-            generation,
+            if self.is_paused { 0 } else { generation },
             millis(self.options.established_timeout),
             millis(self.options.close_wait_timeout),
             encapsulates.into(),

@@ -79,7 +79,7 @@ extern int bpf_ct_change_timeout(struct nf_conn *connection, __u32 milliseconds)
 extern void bpf_ct_release(struct nf_conn *connection) __attribute__((section(".ksyms")));
 
 // linux/netfilter/nf_conntrack_common.h
-enum { NFCT_INFOMASK = 7, IP_CT_NEW = 2, IP_CT_ESTABLISHED_REPLY = 3, BPF_F_CURRENT_NETNS = -1 };
+enum { NFCT_INFOMASK = 7, IP_CT_ESTABLISHED = 0, IP_CT_NEW = 2, IP_CT_ESTABLISHED_REPLY = 3, BPF_F_CURRENT_NETNS = -1 };
 enum { IPS_SEEN_REPLY = 2, IPS_ASSURED = 4, IPS_SEQ_ADJUST = 64 };
 
 // Returns the conntrack entry of a tuple, and sets `is_reply` to the tuple's direction. The caller must release the entry.

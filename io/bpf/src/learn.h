@@ -126,7 +126,8 @@ noinline int check_connection(struct __sk_buff *skb, struct flow *flow, const st
 	__u64 start = start_of(connection);
 	flow->action.tracking = (struct tracking){ (const void *)(attached - info), extension_of(connection, NF_CT_EXT_TSTAMP) };
 	int is_cacheable = attached - info == (unsigned long)connection && start &&
-			   (is_reply ? info == IP_CT_ESTABLISHED_REPLY : info <= IP_CT_NEW) && !needs_every_packet(connection);
+			   (is_reply ? info == IP_CT_ESTABLISHED_REPLY : info == IP_CT_ESTABLISHED || info == IP_CT_NEW) &&
+			   !needs_every_packet(connection);
 	if (is_cacheable && packet->signature.tuple.protocol == TCP)
 		is_cacheable = is_established(connection) && adopt(connection, is_reply, packet);
 	flow->action.connection = identify(connection, start);

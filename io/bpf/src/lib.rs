@@ -33,7 +33,7 @@ pub use crate::connections::{AdoptedPorts, Ends, FollowedConnections, RelaxReque
 pub use crate::maps::Denied;
 use crate::maps::{DENIED, Maps};
 pub use crate::pins::{FOLDER, Pins};
-pub use crate::pod_link::unguard;
+pub use crate::pod_link::{has_foreign_tcx_program, unguard};
 pub use subject::Subject;
 
 /// The programs that clang compiled from guard.bpf.c.

@@ -7,6 +7,7 @@
 use std::os::fd::AsFd;
 
 use libbpf_rs::Program;
+use libbpf_rs::libbpf_sys::{BPF_TCX_EGRESS, BPF_TCX_INGRESS};
 
 use crate::{Slot, sys};
 
@@ -27,7 +28,7 @@ pub fn unguard(link: u32) {
 /// already have another guard.
 pub(crate) fn detach_from_tcx(link: u32) {
     // The query fails if there is no tcx (before Linux 6.6) or the link is gone. Then there is nothing to detach.
-    let attached = sys::programs_at_tcx(link).unwrap_or_default();
+    let attached = sys::programs_at_tcx(link, BPF_TCX_INGRESS).unwrap_or_default();
     for program in attached.into_iter().filter_map(|id| Program::fd_from_id(id).ok()) {
         if sys::has_name(program.as_fd(), PROGRAM)
             && let Err(error) = sys::detach_from_tcx(program.as_fd(), link)
@@ -37,4 +38,13 @@ pub(crate) fn detach_from_tcx(link: u32) {
             );
         }
     }
+}
+
+/// Returns true if a link of the calling thread's network namespace has a tcx program that is not a guard.
+pub fn has_foreign_tcx_program(link: u32) -> bool {
+    let attached =
+        [BPF_TCX_INGRESS, BPF_TCX_EGRESS].map(|hook| sys::programs_at_tcx(link, hook).unwrap_or_default());
+    let is_guard =
+        |id: u32| Program::fd_from_id(id).is_ok_and(|program| sys::has_name(program.as_fd(), PROGRAM));
+    !attached.into_iter().flatten().all(is_guard)
 }

@@ -16,11 +16,11 @@ const MAX_PROGRAMS: u32 = 64;
 /// Maximum number of maps that a program can use (`MAX_USED_MAPS`).
 const MAX_MAPS: u32 = 64;
 
-/// Returns the IDs of the programs attached to a link's tcx ingress hook.
+/// Returns the IDs of the programs attached to a link's tcx hook, `BPF_TCX_INGRESS` or `BPF_TCX_EGRESS`.
 ///
 /// # Errors
 /// Fails if the kernel has no tcx, or the link does not exist.
-pub(crate) fn programs_at_tcx(link: u32) -> io::Result<Vec<u32>> {
+pub(crate) fn programs_at_tcx(link: u32, hook: u32) -> io::Result<Vec<u32>> {
     let mut ids = [0_u32; MAX_PROGRAMS as usize];
     // SAFETY: the struct consists of numbers and pointers, for which zero is a valid value.
     let mut options: bpf_prog_query_opts = unsafe { zeroed() };
@@ -28,7 +28,7 @@ pub(crate) fn programs_at_tcx(link: u32) -> io::Result<Vec<u32>> {
     options.prog_ids = ids.as_mut_ptr();
     options.__bindgen_anon_1.count = MAX_PROGRAMS;
     // SAFETY: the kernel writes at most `count` ids, for which the array has room; both live until the call returns.
-    let answer = unsafe { bpf_prog_query_opts(link.cast_signed(), BPF_TCX_INGRESS, &raw mut options) };
+    let answer = unsafe { bpf_prog_query_opts(link.cast_signed(), hook, &raw mut options) };
     match to_result(answer) {
         // No program was ever attached there.
         Err(error) if error.raw_os_error() == Some(nix::libc::ENOENT) => return Ok(Vec::new()),

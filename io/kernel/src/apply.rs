@@ -12,6 +12,7 @@ use crate::fast_path::Affected;
 use crate::kernel::Kernel;
 use crate::message::lookup;
 use crate::read::LinkInfo;
+use crate::sysctl::FORWARDING_SWITCHES;
 use crate::write::{self, PlannedRequest};
 use crate::{Refused, Request, Rtnl, qdisc, routes, routing_rules, sys, tables, tc};
 
@@ -50,7 +51,7 @@ impl Kernel {
                 Some(Group::Filter) => {
                     let answers = self.apply_ruleset(run);
                     if run.iter().any(|step| matches!(step.key(), Key::Ruleset)) {
-                        self.set_docker_forward_policy();
+                        self.settle_forwarding();
                     }
                     unguarded.record_failures(run, &answers);
                     answers
@@ -70,7 +71,7 @@ impl Kernel {
                 Some(Group::LinkRemovals) => self.remove_links(run),
                 Some(Group::Links | Group::Ports) => {
                     let answers = self.send_rest(run);
-                    self.prepare_new_tunnels(run);
+                    self.prepare_new_links(run);
                     answers
                 }
                 _ => self.send_rest(run),
@@ -82,9 +83,9 @@ impl Kernel {
         answers
     }
 
-    /// Gives new tunnel devices the flow cache's qdisc before routes lead to them. Adding it later would drop packets.
-    fn prepare_new_tunnels(&mut self, steps: &[Step]) {
-        if !self.fast_path.is_loaded() {
+    /// Gives new tunnels and pods' links the flow cache's qdisc before they carry traffic. Adding it later would drop packets.
+    fn prepare_new_links(&mut self, steps: &[Step]) {
+        if !self.fast_path.is_expected {
             return;
         }
         let names = steps.iter().filter_map(|step| match step {
@@ -92,16 +93,16 @@ impl Kernel {
                 row:
                     Row::Link(Link {
                         name,
-                        kind: LinkKind::Vxlan { .. } | LinkKind::Tun | LinkKind::WireGuard,
+                        kind: LinkKind::Vxlan { .. } | LinkKind::Tun | LinkKind::WireGuard | LinkKind::Veth,
                         ..
                     }),
             } => Some(name),
             _ => None,
         });
-        let LinksByName(tunnels) = self.find_links(names);
-        for tunnel in tunnels.values().filter(|seen| self.links.is_ours(seen)) {
+        let LinksByName(links) = self.find_links(names);
+        for link in links.values().filter(|seen| self.links.is_ours(seen)) {
             // The fast path repeats a failed request, and reports its error.
-            tc::ensure_clsact(&mut self.requests, tunnel.index).ok();
+            tc::ensure_clsact(&mut self.requests, link.index).ok();
         }
     }
 
@@ -117,6 +118,9 @@ impl Kernel {
     /// Applies steps on the nftables ruleset. The transaction's result shows whether the ruleset was written; changes
     /// to set elements arrive as notifications.
     fn apply_ruleset(&mut self, steps: &[Step]) -> Vec<StepResult> {
+        if steps.iter().any(|step| step.key() == Key::Ruleset) {
+            self.read_forwarding();
+        }
         let Some(filter) = &mut self.filter else { return vec![Err(no_filter()); steps.len()] };
         let mut answers = filter.ruleset.apply(steps);
         self.pending.rows.append(&mut filter.ruleset.tables.notices);
@@ -141,9 +145,17 @@ impl Kernel {
     }
 
     fn apply_sysctls(&mut self, steps: &[Step]) -> Vec<StepResult> {
+        let has_switch = steps
+            .iter()
+            .any(|step| matches!(step.key(), Key::Sysctl(key) if FORWARDING_SWITCHES.contains(&key)));
+        if has_switch {
+            self.receive_events();
+        }
         let answers = steps.iter().map(|step| self.apply_sysctl(step)).collect();
-        if steps.iter().any(|step| matches!(step.key(), Key::Sysctl(key) if key.managed_link().is_none())) {
-            self.set_docker_forward_policy();
+        if has_switch {
+            // These writes are not another program's.
+            self.receive_sysctl_writes(false);
+            self.settle_forwarding();
         }
         answers
     }

@@ -1,4 +1,4 @@
-//! Connection tracking over ctnetlink: looks up, adds and deletes conntrack entries, and clears their marks.
+//! Connection tracking over ctnetlink: looks up, adds and deletes conntrack entries, and clears their epochs.
 //!
 //! Message types and attributes are from linux/netfilter/nfnetlink_conntrack.h.
 
@@ -18,8 +18,7 @@ use netlink_sys::Socket;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::Connection;
-use tartan_dataplane::policy::Epoch;
-use tartan_dataplane::reserved::mark;
+use tartan_dataplane::policy::{Epoch, EpochLevel};
 
 pub use events::{ConnectionEvents, FlowLogError};
 pub use sweep::{Cutoff, Sweep};
@@ -49,6 +48,8 @@ const CTA_MARK: u16 = 8;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_MARK_MASK: u16 = 21;
+const CTA_LABELS: u16 = 22;
+const CTA_LABELS_MASK: u16 = 23;
 
 // Attributes nested in `CTA_TUPLE_ORIG` and `CTA_TUPLE_REPLY`.
 const CTA_TUPLE_IP: u16 = 1;
@@ -78,33 +79,14 @@ const TCP_CONNTRACK_FIN_WAIT: u8 = 4;
 const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 8;
 
-/// The bit of the conntrack mark that is set for policy epochs in the upper half of their range (see [`Epoch`]).
-const UPPER_HALF_BIT: u32 = 1 << 30;
+/// The bits of the conntrack mark in which release 0.4.0 stores its epochs.
+const FORMER_EPOCH_BITS: u32 = 0x7fff_0000;
 /// Maximum number of requests per send. The requests must fit the default send buffer, and their error replies must fit
 /// the receive buffer.
 const REQUESTS_PER_SEND: usize = 500;
 const RECEIVE_BUFFER_SIZE: usize = 8 << 20;
 /// Maximum number of attempts at a dump that concurrent changes keep interrupting (`NLM_F_DUMP_INTR`).
 const MAX_DUMP_ATTEMPTS: usize = 20;
-
-/// Selects which of Tartan's conntrack marks to clear. A mark holds the policy epoch (a version number that wraps
-/// around) in which the connection was last evaluated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MarkFilter {
-    All,
-    /// Marks whose epoch is in the same half of the epoch range as this one.
-    HalfOf(Epoch),
-}
-
-impl MarkFilter {
-    fn contain(self, mark: u32) -> bool {
-        let is_ours = mark & mark::EPOCH != 0;
-        match self {
-            MarkFilter::All => is_ours,
-            MarkFilter::HalfOf(epoch) => is_ours && (mark & UPPER_HALF_BIT != 0) == epoch.is_upper(),
-        }
-    }
-}
 
 /// Identifies a conntrack entry by its address family, original tuple and zone.
 struct ConntrackKey {
@@ -250,29 +232,33 @@ impl Conntrack {
         Ok(Conntrack { socket, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
-    /// Clears the selected marks from all conntrack entries and returns the number of entries affected.
-    ///
-    /// A connection that gets a new mark concurrently may lose that one too. This is harmless: its next packet is
-    /// evaluated against the policies again.
+    /// Clears the policy epoch from all conntrack entries, so that the next packet of each is evaluated. Returns their number.
     ///
     /// # Errors
     /// Fails if the entries cannot be dumped or updated.
-    pub(crate) fn clear_marks(&mut self, marks: MarkFilter) -> Result<usize, KernelError> {
-        let filter = match marks {
-            MarkFilter::HalfOf(epoch) if epoch.is_upper() => {
-                Attributes::default().number(CTA_MARK, UPPER_HALF_BIT).number(CTA_MARK_MASK, UPPER_HALF_BIT)
-            }
-            _ => Attributes::default(),
-        };
-        let has_mark = |body: &[u8]| {
+    pub(crate) fn clear_epochs(&mut self) -> Result<usize, KernelError> {
+        let has_epoch = |body: &[u8]| wire::find(body, CTA_LABELS).and_then(epoch_level).is_some();
+        let found = self.find(&Attributes::default(), &|message| conntrack_key(message, &has_epoch))?;
+        let mask = Epoch::LABELS.to_ne_bytes();
+        self.send(IPCTNL_MSG_CT_NEW, &found, &|key| {
+            key.bytes(CTA_LABELS, &[0; 16]).bytes(CTA_LABELS_MASK, &mask)
+        })?;
+        Ok(found.len())
+    }
+
+    /// Clears the epochs of release 0.4.0 from all conntrack marks. Other programs would otherwise go on routing by them.
+    ///
+    /// # Errors
+    /// Fails if the entries cannot be dumped or updated.
+    pub(crate) fn clear_former_epochs(&mut self) -> Result<(), KernelError> {
+        let has_epoch = |body: &[u8]| {
             let mark = wire::find(body, CTA_MARK).and_then(wire::be_u32);
-            mark.is_some_and(|mark| marks.contain(mark))
+            mark.is_some_and(|mark| mark & FORMER_EPOCH_BITS != 0)
         };
-        let marked = self.find(&filter, &|message| conntrack_key(message, &has_mark))?;
-        let unmark =
-            |attributes: Attributes| attributes.number(CTA_MARK, 0).number(CTA_MARK_MASK, mark::EPOCH);
-        self.send(IPCTNL_MSG_CT_NEW, &marked, &unmark)?;
-        Ok(marked.len())
+        let found = self.find(&Attributes::default(), &|message| conntrack_key(message, &has_epoch))?;
+        self.send(IPCTNL_MSG_CT_NEW, &found, &|key| {
+            key.number(CTA_MARK, 0).number(CTA_MARK_MASK, FORMER_EPOCH_BITS)
+        })
     }
 
     /// Deletes the conntrack entries that match a predicate. The next packet of such a flow counts as a new connection.
@@ -489,6 +475,10 @@ fn established(TcpConnection { client, server, .. }: &TcpConnection) -> Attribut
         .number(CTA_STATUS, STATUS_BITS)
         .nested(CTA_PROTOINFO, Attributes::default().nested(CTA_PROTOINFO_TCP, tcp))
         .number(CTA_TIMEOUT, ESTABLISHED_TIMEOUT_SECS)
+}
+
+fn epoch_level(labels: &[u8]) -> Option<EpochLevel> {
+    EpochLevel::of_labels(u128::from_ne_bytes(labels.try_into().ok()?))
 }
 
 fn family(of: &SocketAddr) -> u8 {

@@ -3,6 +3,7 @@
 mod affected;
 mod hooks;
 mod neighbors;
+pub(crate) mod obstacles;
 mod relaxer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ use crate::sysctl::Settings;
 use crate::{KernelError, Refused, Rtnl, tc};
 use hooks::Attached;
 pub(crate) use neighbors::Neighbors;
+pub use obstacles::Obstacles;
 use relaxer::Relaxer;
 
 /// The sysctls with which earlier builds relaxed all of the node's conntrack entries.
@@ -86,8 +88,12 @@ pub(crate) struct FastPath {
     cache: Option<FlowCache>,
     loader: Option<JoinHandle<Result<LoadedCache, BpfError>>>,
     relaxer: Option<Relaxer>,
+    /// True while a network enables the cache, even if it cannot run at the moment.
+    pub(crate) is_expected: bool,
     pub(crate) shared: SharedMaps,
     pub(crate) neighbors: Neighbors,
+    /// The bridges that have had neither a qdisc nor a tc filter since the last notification of tc.
+    pub(crate) plain_bridges: BTreeSet<u32>,
     /// True if the cache's program for pods contains the guard.
     has_guard: bool,
     /// The links that the cache was attached to, or that refused it.
@@ -127,6 +133,13 @@ impl FastPath {
         }
     }
 
+    /// Sends all packets through the kernel until the next [`FastPath::apply`].
+    pub(crate) fn pause(&mut self) {
+        if let Some(Err(error)) = self.cache.as_mut().map(FlowCache::pause) {
+            tracing::error!("{error}");
+        }
+    }
+
     /// Records links that the next [`FastPath::apply`] must check.
     pub(crate) fn note_links(&mut self, links: impl IntoIterator<Item = u32>) {
         if self.cache.is_some() {
@@ -137,10 +150,6 @@ impl FastPath {
     /// Records that notifications were lost.
     pub(crate) fn note_all_links(&mut self) {
         self.changed.extend(self.links.keys());
-    }
-
-    pub(crate) fn is_loaded(&self) -> bool {
-        self.cache.is_some()
     }
 
     pub(crate) fn has_changed_links(&self) -> bool {

@@ -11,7 +11,7 @@ use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, L
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use tartan_bpf::{CacheLoader, Guards, Pins, SharedMaps};
-use tartan_dataplane::nftables::{Statement, Table, TableFamily};
+use tartan_dataplane::nftables::{Chain, Statement, Table, TableFamily};
 use tartan_dataplane::{Parts, Ruleset, lookups, services};
 use tartan_model::Family;
 
@@ -124,8 +124,13 @@ fn create_table(family: TableFamily) -> Result<(), Box<dyn Error>> {
         host_ports: true,
         ..Parts::default()
     };
-    let mut tables = Ruleset { refuses_plain: true, ..Ruleset::of(parts) }.tables(false, None);
+    let mut tables =
+        Ruleset { refuses_plain: true, ..Ruleset::of(parts) }.tables(false, None, &Default::default());
     tables.retain(|table| table.id.family == family);
+    if let Some(table) = tables.first_mut().filter(|_| family == TableFamily::Inet) {
+        // Of the policy table's statements, only these need further kernel options.
+        table.chains.push(Chain::new("policy", vec![vec![Statement::KeepTracked, Statement::Label(1)]]));
+    }
     create_tables(&tables)
 }
 

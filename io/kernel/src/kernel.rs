@@ -10,26 +10,26 @@ use netlink_packet_route::route::RouteType;
 use tartan_bpf::{BpfError, CacheUsage, Pins, Subject};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{
-    Connection, DockerHost, FastPathSetup, ForeignChain, ForeignNat, KernelState, LinkKind, NetnsToken,
-    Notice, PublishedPort, Route, Row, Sysctl, SysctlKey,
+    Connection, FastPathSetup, ForeignChain, ForeignNat, KernelState, LinkKind, NetnsToken, Notice,
+    PublishedPort, Route, Row, Sysctl, SysctlKey,
 };
 use tartan_model::{Family, HostLinks, IfName, Mac};
 
 use crate::announce::Announcer;
 use crate::events::{EventDecoder, KernelEvents, Listener};
-use crate::fast_path::{Affected, FastPath, FastPathError, Neighbors, Node};
+use crate::fast_path::{Affected, FastPath, FastPathError, Neighbors, Node, Obstacles, obstacles};
 use crate::marks::{LOOPBACK, Marks, PROTOCOL};
 use crate::message::link_by_index;
 use crate::programs::Programs;
 use crate::read::{LinkInfo, Links};
 use crate::route_dependencies::RouteDependencies;
 use crate::routes::uses_owned_link;
-use crate::sysctl::{Settings, Watch};
+use crate::sysctl::{FORWARDING_SWITCHES, Settings, Watch};
 use crate::xfrm::Xfrm;
 use crate::{CachedBytes, ConnectionEvents, FlowLogError};
 use crate::{
-    Denied, Dump, ForeignLimit, KernelError, Message, NetnsError, Refused, Request, Rtnl, TcpConnection,
-    netns, nft, qdisc, routing_rules, tables, tc,
+    Denied, Dump, KernelError, Message, NetnsError, Refused, Request, Rtnl, TcpConnection, netns, nft, qdisc,
+    routing_rules, tables, tc,
 };
 
 /// Reads, changes and monitors the kernel's network state in one network namespace.
@@ -84,8 +84,7 @@ pub(crate) struct Filter {
     foreign_nat: Option<(Vec<PublishedPort>, ForeignNat)>,
     /// They are read together with `foreign`.
     flowtables: Vec<String>,
-    /// True if other programs' tables may have changed since [`Kernel::foreign_limit`] read them.
-    has_unread_limits: bool,
+    inspection: nft::Inspection,
 }
 
 impl Filter {
@@ -100,17 +99,19 @@ impl Filter {
             foreign: None,
             foreign_nat: None,
             flowtables: Vec::new(),
-            has_unread_limits: true,
+            inspection: nft::Inspection::default(),
         })
     }
 
     /// Returns the nftables changes reported since the last call.
     fn drain_notifications(&mut self, fast_path: &mut FastPath) -> nft::Changes {
-        let changes = self.listener.drain(&self.ruleset.tables);
+        let changes = self.listener.drain(&self.ruleset.tables, &mut self.inspection);
         if changes.foreign {
             (self.foreign, self.foreign_nat) = (None, None);
         }
-        self.has_unread_limits |= changes.foreign_contents;
+        if self.inspection.is_outdated() {
+            fast_path.pause();
+        }
         if changes.concerns_any_flow {
             fast_path.invalidate(Affected::All);
         }
@@ -230,11 +231,6 @@ impl Kernel {
         self.settings.record_forwarding_in(path);
     }
 
-    /// Returns true if an agent has enabled IP forwarding since the last boot, and no DROP policy was set for it.
-    pub fn has_enabled_forwarding(&self) -> bool {
-        !self.settings.enabled_forwarding().is_empty()
-    }
-
     /// Sets a function that returns true if the user does not want Docker's DROP policy. It is called when the policy is due.
     pub fn keep_forward_policy_if(&mut self, is_declined: fn() -> bool) {
         if let Some(filter) = &mut self.filter {
@@ -245,16 +241,34 @@ impl Kernel {
     /// Sets the policy of the `FORWARD` chain to DROP on a Docker host, for each family whose IP forwarding the agent
     /// enabled. Docker does this only if it enables forwarding itself. The policy is set once, so that an administrator
     /// can change it afterwards.
-    pub(crate) fn set_docker_forward_policy(&mut self) {
-        let Some(filter) = &mut self.filter else { return };
-        for family in filter.ruleset.apply_pending_drop_policies(self.settings.enabled_forwarding()) {
-            if let Err(error) = self.settings.clear_enabled_forwarding(family) {
-                tracing::warn!("cannot record that the {family} policy of FORWARD was set: {error}");
-            }
-        }
+    pub(crate) fn settle_forwarding(&mut self) {
+        self.read_forwarding();
+        let due = self.filter.as_mut().map(|filter| filter.ruleset.apply_drop_policies());
+        due.into_iter().flatten().for_each(|family| self.hand_over_forwarding(family));
     }
 
-    pub(crate) fn update_docker_host(&mut self, update: impl FnOnce(&mut DockerHost)) {
+    /// Stops limiting the forwarding of a family, because another program now wants it or filters it.
+    fn hand_over_forwarding(&mut self, family: Family) {
+        if let Err(error) = self.settings.clear_enabled_forwarding(family) {
+            tracing::warn!("cannot record that {family} forwarding is no longer limited: {error}");
+        }
+        self.read_forwarding();
+    }
+
+    /// Reports to the ruleset for which families forwarding is off, or is on only because of an agent.
+    pub(crate) fn read_forwarding(&mut self) {
+        let netns = self.netns.as_ref().map(AsFd::as_fd);
+        let mut disabled = BTreeSet::new();
+        for (family, key) in Family::ALL.into_iter().zip(FORWARDING_SWITCHES) {
+            if self.settings.value(netns, &key) == Some(0) {
+                disabled.insert(family);
+            }
+        }
+        let enabled = self.settings.enabled_forwarding();
+        self.update_host(|host| (host.enabled_forwarding, host.disabled_forwarding) = (enabled, disabled));
+    }
+
+    pub(crate) fn update_host(&mut self, update: impl FnOnce(&mut nft::HostState)) {
         if let Some(filter) = &mut self.filter {
             self.pending.ruleset_stale |= filter.ruleset.update_host(update);
         }
@@ -423,6 +437,18 @@ impl Kernel {
         }
     }
 
+    /// Takes ownership of the nftables tables that a previous agent has left. Returns false if they still have an owner.
+    pub fn adopt_tables(&mut self) -> bool {
+        self.filter.as_mut().is_none_or(|filter| filter.ruleset.tables.adopt() && filter.policy.adopt())
+    }
+
+    /// Returns the sockets that own the tables. While any process has them open, no other program can change the tables.
+    pub fn table_owners(&self) -> Vec<BorrowedFd<'_>> {
+        let writers =
+            self.filter.iter().flat_map(|filter| [&filter.ruleset.tables.writer, &filter.policy.writer]);
+        writers.map(|writer| writer.nft.as_fd()).collect()
+    }
+
     /// Returns the counters of packets dropped by the guards (anti-spoofing filters). A counter expires one day after
     /// its last packet.
     ///
@@ -509,6 +535,11 @@ impl Kernel {
         };
         self.fast_path.apply(&mut node, setup)?;
         Ok(self.fast_path.attached_links().filter_map(|link| self.links.name(link).cloned()).collect())
+    }
+
+    /// Sets whether new links get the flow cache's qdisc as soon as they are created.
+    pub fn expect_fast_path(&mut self, is_expected: bool) {
+        self.fast_path.is_expected = is_expected;
     }
 
     /// Returns true if links or classifiers have changed since [`Kernel::set_fast_path`].
@@ -603,26 +634,50 @@ impl Kernel {
         Ok(self.filter.as_ref().map(|filter| filter.flowtables.clone()).unwrap_or_default())
     }
 
-    /// Returns true if the result of [`Kernel::foreign_limit`] may have changed.
-    pub fn has_unread_limits(&self) -> bool {
-        self.filter.as_ref().is_none_or(|filter| filter.has_unread_limits)
+    /// Returns true if other programs' rules have changed since [`Kernel::cache_obstacles`] read them. The flow cache is then
+    /// paused until the next [`Kernel::set_fast_path`].
+    pub fn has_uninspected_rules(&self) -> bool {
+        self.filter.as_ref().is_none_or(|filter| filter.inspection.is_outdated())
     }
 
-    /// Returns a rule of another program that the flow cache must not bypass.
+    /// Returns the rules and hooks of other programs that the flow cache must not bypass.
     ///
     /// # Errors
-    /// Fails if nftables cannot be read.
-    pub fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
+    /// Fails if they cannot be read.
+    pub fn cache_obstacles(&mut self) -> Result<Obstacles, KernelError> {
         let filter = self.filter.as_mut().ok_or(BpfError::NoNftables)?;
-        let limit = nft::foreign_limit(filter.ruleset.nft())?;
-        filter.has_unread_limits = false;
-        Ok(limit)
+        let mut ports = BTreeSet::new();
+        for (_, index) in self.links.indexes().filter(|(_, index)| self.links.ours(*index).is_some()) {
+            if let Some(LinkKind::Vxlan { port, .. }) =
+                self.links.summary(index).and_then(|link| link.kind.as_ref())
+            {
+                ports.insert(*port);
+            }
+        }
+        let in_nftables = filter.inspection.run(filter.ruleset.nft(), ports)?;
+        let mut elsewhere = || {
+            let on_links = Obstacles {
+                for_pods: obstacles::on_links(
+                    &mut self.requests,
+                    &self.links,
+                    &mut self.fast_path.plain_bridges,
+                )?,
+                for_tunnels: None,
+            };
+            Ok::<Obstacles, KernelError>(obstacles::in_legacy_tables()?.or(on_links))
+        };
+        let elsewhere = match &self.netns {
+            Some(netns) => netns::run_in(netns.as_fd(), elsewhere)??,
+            None => elsewhere()?,
+        };
+        Ok(in_nftables.or(elsewhere))
     }
 
     /// Reports future changes of a sysctl as events. The kernel sends netconf notifications for forwarding and
     /// `rp_filter`, but not for `accept_ra`, whose file is watched with inotify instead.
     fn subscribe_to_sysctl(&mut self, key: &SysctlKey) {
-        if let SysctlKey::AcceptRa(_) = key {
+        // A write that does not change a forwarding switch has no notification.
+        if matches!(key, SysctlKey::AcceptRa(_)) || FORWARDING_SWITCHES.contains(key) {
             self.watch.add(self.netns.as_ref().map(AsFd::as_fd), self.settings.folder(), key);
         }
         self.subscribed_sysctls.insert(key.clone());
@@ -657,11 +712,15 @@ impl Kernel {
         let mut affected = Affected::default();
         let is_complete = self.listener.drain(|message| {
             affected.add_message(&message, decoder.links, &mut self.fast_path.neighbors);
+            if matches!(message.kind, libc::RTM_NEWQDISC | libc::RTM_NEWTFILTER) {
+                self.fast_path.plain_bridges.clear();
+            }
             decoder.decode(message);
         });
         let EventDecoder { replaced_sysctls, classifiers, .. } = decoder;
         if !is_complete {
             self.fast_path.neighbors = Neighbors::default();
+            self.fast_path.plain_bridges.clear();
             affected = Affected::All;
         }
         self.fast_path.invalidate(affected);
@@ -677,12 +736,28 @@ impl Kernel {
             self.fast_path.invalidate(Affected::All);
         }
         replaced_sysctls.iter().for_each(|key| self.watch.forget(key));
-        for key in self.watch.drain().into_iter().chain(replaced_sysctls) {
+        for key in replaced_sysctls {
+            let row = self.read_sysctl(&key);
+            self.pending.rows.extend(row.map(Notice::Present));
+        }
+        self.receive_sysctl_writes(true);
+    }
+
+    /// Reports the watched sysctls that were written, by other programs if `are_foreign` is true.
+    pub(crate) fn receive_sysctl_writes(&mut self, are_foreign: bool) {
+        for key in self.watch.drain() {
             if ConnectionEvents::SWITCHES.contains(&key) {
                 self.is_sysctl_written = true;
                 continue;
             }
             let row = self.read_sysctl(&key);
+            let switch = Family::ALL.into_iter().zip(FORWARDING_SWITCHES).find(|(_, switch)| *switch == key);
+            if let Some((family, _)) = switch
+                && are_foreign
+                && matches!(&row, Some(Row::Sysctl(row)) if row.value != 0)
+            {
+                self.hand_over_forwarding(family);
+            }
             self.pending.rows.extend(row.map(Notice::Present));
         }
     }

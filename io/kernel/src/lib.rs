@@ -67,7 +67,7 @@ pub use denials::DenialLog;
 pub use echo::{EchoSockets, IcmpMessage, VxlanEcho};
 pub use egress::{floating_egress_addresses, has_egress_table};
 pub use events::KernelEvents;
-pub use fast_path::FastPathError;
+pub use fast_path::{FastPathError, Obstacles};
 pub use features::is_locked_down;
 pub use kernel::Kernel;
 pub use leftovers::{Leftover, Leftovers};
@@ -77,7 +77,7 @@ pub use lookups::{
 pub use marks::{Marks, PROTOCOL, supports_address_protocol};
 pub use neighbor_frames::{Heard, NeighborSockets};
 pub use netns::NetnsError;
-pub use nft::{Batch, ForeignLimit, Nftables, dropping_input_chains};
+pub use nft::{Batch, Nftables, dropping_input_chains};
 pub use packet::PacketSocket;
 pub use previous_network::{HandBack, PreviousNetwork, remove_kube_proxy_rules};
 pub use route_lookup::RouteMatch;

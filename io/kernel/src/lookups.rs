@@ -3,10 +3,12 @@
 mod packets;
 
 use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 
+use etherparse::{IpNumber, PacketBuilder};
 use nix::errno::Errno;
-use nix::sys::socket::{MsgFlags, SockaddrIn, sendto};
+use nix::sys::socket::{MsgFlags, SockaddrStorage, sendto, setsockopt, sockopt};
 use tartan_dataplane::lookups::learned::LearnedAddress;
 use tartan_dataplane::lookups::{MESSAGE_PROTOCOL, Message};
 
@@ -16,22 +18,46 @@ use crate::{Kernel, KernelError, sys};
 
 /// Changes dynamic sets by sending [`Message`]s.
 #[derive(Debug)]
-pub struct Messenger(OwnedFd);
+pub struct Messenger {
+    ipv4: OwnedFd,
+    /// `None` if the kernel has no IPv6.
+    ipv6: Option<OwnedFd>,
+}
 
 impl Messenger {
-    /// Opens a raw socket in the calling thread's network namespace.
+    /// Opens raw sockets in the calling thread's network namespace.
     ///
     /// # Errors
     /// Fails without `CAP_NET_RAW`.
     pub fn open() -> io::Result<Messenger> {
-        sys::raw_socket(MESSAGE_PROTOCOL).map(Messenger)
+        // With this protocol, the sender writes the IP header (raw(7)).
+        let open = |domain| -> io::Result<OwnedFd> {
+            let socket = sys::raw_socket(domain, libc::IPPROTO_RAW as u8)?;
+            setsockopt(&socket, sockopt::BindToDevice, &"lo".into())?;
+            Ok(socket)
+        };
+        Ok(Messenger { ipv4: open(libc::AF_INET)?, ipv6: open(libc::AF_INET6).ok() })
     }
 
     /// Returns true once the message has taken effect, and false if its set is full or does not exist.
     pub fn send(&self, message: Message) -> bool {
-        let to = SockaddrIn::new(127, 0, 0, 1, 0);
+        let (socket, loopback, header) = match (message.addresses(), &self.ipv6) {
+            ((IpAddr::V4(from), IpAddr::V4(to)), _) => {
+                (&self.ipv4, Ipv4Addr::LOCALHOST.into(), PacketBuilder::ipv4(from.octets(), to.octets(), 1))
+            }
+            ((IpAddr::V6(from), IpAddr::V6(to)), Some(socket)) => {
+                (socket, Ipv6Addr::LOCALHOST.into(), PacketBuilder::ipv6(from.octets(), to.octets(), 1))
+            }
+            _ => return false,
+        };
+        let mut packet = Vec::new();
+        if header.write(&mut packet, IpNumber(MESSAGE_PROTOCOL), &message.encode()).is_err() {
+            return false;
+        }
+        // The kernel routes by this address, and not by the header.
+        let to = SockaddrStorage::from(SocketAddr::new(loopback, 0));
         // A rule drops the packet after it has changed the set (net/netfilter/core.c, `nf_hook_slow`).
-        sendto(self.0.as_raw_fd(), &message.encode(), &to, MsgFlags::MSG_DONTWAIT) == Err(Errno::EPERM)
+        sendto(socket.as_raw_fd(), &packet, &to, MsgFlags::MSG_DONTWAIT) == Err(Errno::EPERM)
     }
 }
 

@@ -1,9 +1,11 @@
 //! The kernel operations for Services that are not part of the desired state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use tartan_dataplane::services::{CLIENTS, Frontend, OWNED, TABLE, known_frontends, remembered};
+use tartan_dataplane::nftables::{Element, Value};
+use tartan_dataplane::services::{CLIENT_PORTS, CLIENTS, Frontend, OWNED, TABLE, known_frontends};
+use tartan_model::Family;
 
 use crate::{Kernel, KernelError};
 
@@ -38,7 +40,29 @@ pub fn retain_affinities(
     kernel: &mut Kernel,
     valid: &BTreeSet<(u32, SocketAddr)>,
 ) -> Result<(), KernelError> {
-    let is_valid = |element: &_| remembered(element).is_some_and(|it| valid.contains(&it));
     let Some(filter) = &mut kernel.filter else { return Ok(()) };
-    CLIENTS.0.iter().try_for_each(|set| filter.ruleset.tables.prune(TABLE, set, &is_valid))
+    let tables = &mut filter.ruleset.tables;
+    for family in Family::ALL {
+        let ports = tables.select(TABLE, &CLIENT_PORTS[family], |element| match *element.values {
+            [Value::Mark(id), Value::Address(client), Value::Port(port)] => Some(((id, client), port)),
+            _ => None,
+        })?;
+        let ports = BTreeMap::from_iter(ports);
+        let stale = tables.select(TABLE, &CLIENTS[family], |element| {
+            let [Value::Mark(id), Value::Address(client), Value::Address(address)] = *element.values else {
+                return None;
+            };
+            let port = ports.get(&(id, client)).copied();
+            // A client that is newer than the list of ports may have any of the endpoint's ports.
+            let [first, last] = [0, u16::MAX].map(|any| (id, SocketAddr::new(address, port.unwrap_or(any))));
+            if valid.range(first..=last).next().is_some() {
+                return None;
+            }
+            let values = port.map(|port| [id.into(), client.into(), port.into()].into());
+            let port = values.map(|values| Element { table: TABLE, set: &CLIENT_PORTS[family], values });
+            Some([Some(element), port])
+        })?;
+        tables.prune(TABLE, stale.into_iter().flatten().flatten().collect());
+    }
+    Ok(())
 }

@@ -128,13 +128,46 @@ pub(crate) fn dropped_messages(socket: BorrowedFd<'_>) -> io::Result<u32> {
     if read == 0 { Ok(values[SK_MEMINFO_DROPS]) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Opens a raw IPv4 socket for any protocol. `nix` knows only the common ones.
-pub(crate) fn raw_socket(protocol: u8) -> io::Result<std::os::fd::OwnedFd> {
+/// Opens a raw IP socket for any protocol. `nix` knows only the common ones.
+pub(crate) fn raw_socket(domain: i32, protocol: u8) -> io::Result<std::os::fd::OwnedFd> {
     // SAFETY: `socket` takes no pointers.
-    let fd = unsafe { libc::socket(libc::AF_INET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, protocol.into()) };
+    let fd = unsafe { libc::socket(domain, libc::SOCK_RAW | libc::SOCK_CLOEXEC, protocol.into()) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: The descriptor is new, so nothing else owns it.
     Ok(unsafe { std::os::fd::FromRawFd::from_raw_fd(fd) })
+}
+
+/// Returns for each netfilter hook whether its built-in chain in a table of iptables-legacy has rules.
+pub(crate) fn legacy_chains_with_rules(family: tartan_model::Family, table: &str) -> io::Result<[bool; 5]> {
+    /// `struct ipt_getinfo`, which equals `struct ip6t_getinfo`. A chain's rules lie between its entry and its policy.
+    #[repr(C)]
+    #[derive(Default)]
+    struct Info {
+        name: [u8; 32],
+        valid_hooks: u32,
+        entries: [u32; 5],
+        policies: [u32; 5],
+        counts: [u32; 2],
+    }
+    const SO_GET_INFO: i32 = 64;
+    let (domain, level) = match family {
+        tartan_model::Family::Ipv4 => (libc::AF_INET, libc::SOL_IP),
+        tartan_model::Family::Ipv6 => (libc::AF_INET6, libc::SOL_IPV6),
+    };
+    let socket = raw_socket(domain, libc::IPPROTO_RAW as u8)?;
+    let mut info = Info::default();
+    info.name.iter_mut().take(31).zip(table.bytes()).for_each(|(slot, byte)| *slot = byte);
+    let mut size = size_of::<Info>() as libc::socklen_t;
+    // SAFETY: The kernel accesses at most `size` bytes of `info`, which holds only numbers, and both outlive the call.
+    if unsafe {
+        libc::getsockopt(socket.as_raw_fd(), level, SO_GET_INFO, (&raw mut info).cast(), &raw mut size)
+    } != 0
+    {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(std::array::from_fn(|hook| {
+        info.valid_hooks & 1 << hook != 0 && info.entries.get(hook) != info.policies.get(hook)
+    }))
 }

@@ -230,7 +230,7 @@ pub fn restore(folder: &Path, saved: &Saved) -> io::Result<Option<String>> {
 }
 
 /// The global forwarding sysctls. Writing one also changes other sysctls.
-const FORWARDING_SWITCHES: [SysctlKey; 2] = [SysctlKey::Ipv4Forward, SysctlKey::Ipv6Forward];
+pub(crate) const FORWARDING_SWITCHES: [SysctlKey; 2] = [SysctlKey::Ipv4Forward, SysctlKey::Ipv6Forward];
 
 /// Returns the sysctls, with their current values, that would end up different if the global forwarding sysctl `switch`
 /// were changed and then restored to `old`.
@@ -273,7 +273,7 @@ pub(crate) struct Watch {
     inotify: Option<Inotify>,
     /// The watched files are kept open. Otherwise the kernel may evict an unused inode, and the watch with it
     /// (fs/proc/proc_sysctl.c, `proc_sys_make_inode`).
-    files: BTreeMap<SysctlKey, (WatchDescriptor, File)>,
+    files: BTreeMap<SysctlKey, Vec<(WatchDescriptor, File)>>,
 }
 
 impl Watch {
@@ -282,12 +282,15 @@ impl Watch {
         if self.files.contains_key(key) {
             return;
         }
-        match in_namespace(netns, || self.add_here(&folder.join(key.path()), key)) {
-            Ok(Ok(())) => {}
-            // A user may have only 128 inotify instances by default. Without a watch, the periodic full read finds the
-            // change.
-            Ok(Err(error)) => tracing::debug!("cannot watch {}: {error}", key.path()),
-            Err(error) => tracing::debug!("cannot watch {}: {error}", key.path()),
+        let alias = (*key == SysctlKey::Ipv4Forward).then(|| "net/ipv4/conf/all/forwarding".into());
+        for path in [key.path()].into_iter().chain(alias) {
+            match in_namespace(netns, || self.add_here(&folder.join(&path), key)) {
+                Ok(Ok(())) => {}
+                // A user may have only 128 inotify instances by default. Without a watch, the periodic full read finds the
+                // change.
+                Ok(Err(error)) => tracing::debug!("cannot watch {path}: {error}"),
+                Err(error) => tracing::debug!("cannot watch {path}: {error}"),
+            }
         }
     }
 
@@ -299,13 +302,15 @@ impl Watch {
         };
         let watch = inotify.add_watch(path, AddWatchFlags::IN_MODIFY);
         self.inotify = Some(inotify);
-        self.files.insert(key.clone(), (watch?, file));
+        let watched = (watch?, file);
+        self.files.entry(key.clone()).or_default().push(watched);
         Ok(())
     }
 
     /// Stops watching a sysctl whose file has been replaced.
     pub(crate) fn forget(&mut self, key: &SysctlKey) {
-        if let (Some((watch, _)), Some(inotify)) = (self.files.remove(key), &self.inotify) {
+        let Some(inotify) = &self.inotify else { return };
+        for (watch, _) in self.files.remove(key).unwrap_or_default() {
             // The kernel may already have removed the watch.
             let _ = inotify.rm_watch(watch);
         }
@@ -318,10 +323,9 @@ impl Watch {
         let mut written = Vec::new();
         while let Ok(events) = inotify.read_events() {
             let lost = events.iter().any(|event| event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW));
-            let files = self
-                .files
-                .iter()
-                .filter(|(_, (watch, _))| lost || events.iter().any(|event| event.wd == *watch));
+            let is_written =
+                |(watch, _): &(WatchDescriptor, File)| events.iter().any(|event| event.wd == *watch);
+            let files = self.files.iter().filter(|(_, files)| lost || files.iter().any(is_written));
             written.extend(files.map(|(key, _)| key.clone()));
         }
         written

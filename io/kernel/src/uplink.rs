@@ -87,7 +87,10 @@ impl Kernel {
             }
         };
         let bridges = snapshot.uplink_bridges(found.as_ref().ok().map(|found| found.link));
-        self.update_docker_host(|host| host.uplink_bridges = bridges);
+        let mut names = snapshot.links.iter().map(|link| &link.name).chain(&snapshot.down);
+        let has_docker_bridge =
+            names.any(|name| tartan_dataplane::firewall::is_docker_bridge(name.as_str().as_bytes()));
+        self.update_host(|host| (host.uplink_bridges, host.has_docker_bridge) = (bridges, has_docker_bridge));
         let found = found.and_then(|found| Ok((found.link, snapshot.uplink(&found, only)?)));
         let Ok((link, mut uplink)) = found else { return Ok(found.map(|(_, uplink)| uplink)) };
         for address in &mut uplink.addresses {

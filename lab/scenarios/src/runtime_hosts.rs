@@ -24,6 +24,11 @@ const DOCKER_START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between checks while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The environment variable that names a directory with the programs of another Docker release, such as `dockerd` and `runc`.
+const OTHER_DOCKER: &str = "TARTAN_TEST_DOCKER";
+/// The environment variable with options for the first start of `dockerd`.
+const DOCKER_OPTIONS: &str = "TARTAN_TEST_DOCKER_OPTIONS";
+
 /// The ClusterNetwork manifest, as a user would apply it.
 const NETWORK: &str = "\
 apiVersion: tartan.dev/v1alpha1
@@ -155,6 +160,12 @@ impl<const N: usize> Site<N> {
             let (ipv4, ipv6) = (host.address(Family::Ipv4), host.address(Family::Ipv6));
             host.run(&format!("ip address add {ipv4}/24 dev eth0; ip address add {ipv6}/64 dev eth0 nodad"));
             host.run(&PREPARE.replace("PACKAGE", PACKAGE));
+            for program in
+                std::env::var_os(OTHER_DOCKER).into_iter().flat_map(std::fs::read_dir).flatten().flatten()
+            {
+                std::fs::copy(program.path(), host.machine.path("/usr/sbin").join(program.file_name()))
+                    .expect("a copy");
+            }
         }
         Some(Site { hosts, _switch: switch, _folder: folder, _lock: lock })
     }
@@ -246,7 +257,7 @@ impl Host {
     /// Starts the engine, waits for the network `tartan`, and imports the image `bb`.
     #[track_caller]
     fn start_with_image(&self) {
-        self.start_engine("");
+        self.start_engine(&std::env::var(DOCKER_OPTIONS).unwrap_or_default());
         self.wait_for(&format!("{} network inspect tartan", self.engine));
         self.run(&format!("tar -C /image -c . | {} import - bb", self.engine));
     }

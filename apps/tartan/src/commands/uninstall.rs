@@ -13,7 +13,9 @@ mod places;
 mod store;
 
 use std::io::{self, BufRead, IsTerminal, Write};
-use std::process::ExitCode;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tartan_api::rpc::{Failure, FailureCode};
@@ -48,6 +50,13 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
         say(format_args!(
             "the agent on this node does not belong to this package: it runs in a container, or outside this \
              chroot. The agent, its files and the pod network are kept"
+        ));
+        return Ok(ExitCode::SUCCESS);
+    }
+    if args.package && places.is_kubernetes_node() {
+        files::keep_plugin(&places)?;
+        say(format_args!(
+            "this node belongs to a Kubernetes cluster, so its files and its pod network are kept"
         ));
         return Ok(ExitCode::SUCCESS);
     }
@@ -146,6 +155,7 @@ fn settings(places: &AgentPaths) -> (Vec<Setting>, Vec<String>) {
 /// restore sysctls; delete files. Files come last, because a later attempt needs them to know what remains.
 fn carry_out(places: &AgentPaths, had_agent: bool, outcome: &mut Uninstalled) {
     store::leave(places, had_agent, outcome);
+    release_tables(places);
     clear_kernel(places, outcome);
     restore_settings(places, outcome);
     let complete = outcome.failed.is_empty();
@@ -157,6 +167,24 @@ fn carry_out(places: &AgentPaths, had_agent: bool, outcome: &mut Uninstalled) {
     outcome.kept.extend(files.kept.iter().cloned());
     files::remove_all(&files.ours, outcome);
     files::remove_folders(places, outcome);
+}
+
+/// Makes systemd close the sockets by which it protects a stopped agent's nftables tables. If that fails although it has any, the
+/// removal of the tables reports it.
+fn release_tables(places: &AgentPaths) {
+    const CLOSING_TIME: Duration = Duration::from_millis(200);
+    if places.machine.is_some() && Path::new("/run/systemd/system").exists() {
+        let systemctl = |words: &[&str]| {
+            let output = Command::new("systemctl").args(words).arg("tartand.service").output();
+            output.is_ok_and(|output| output.status.success())
+        };
+        // systemd cleans no unit that has failed or waits for its restart.
+        systemctl(&["stop"]);
+        systemctl(&["reset-failed"]);
+        if systemctl(&["clean", "--what=fdstore"]) {
+            std::thread::sleep(CLOSING_TIME);
+        }
+    }
 }
 
 fn clear_kernel(places: &AgentPaths, outcome: &mut Uninstalled) {

@@ -21,6 +21,10 @@ pub fn start(
     metrics: &Arc<Metrics>,
     events: EventSink,
 ) -> anyhow::Result<Arc<dyn ClusterBackend>> {
+    let has_credentials = config.etcd.etcd_cert.is_some() || config.etcd.etcd_user.is_some();
+    if matches!(config.store, StoreUrl::Etcd(_)) && !has_credentials {
+        events.put(super::ClusterEvent::Update(tartan_decide::Update::StoreIsOpen));
+    }
     let (events, observed) = servers::observe(events);
     let backend = join(identity, config, metrics, events)?;
     servers::follow(backend.servers(), observed).context("cannot start a thread")?;

@@ -1,6 +1,7 @@
 //! Probes the paths to other nodes: sends the probes that the engine in `core/probe` schedules, and passes it the
 //! replies.
 
+mod checksums;
 mod connectivity;
 mod messages;
 mod monitor;
@@ -22,6 +23,7 @@ use tartan_probe::{
 };
 use tracing::{debug, warn};
 
+use checksums::ChecksumNeed;
 pub(crate) use connectivity::{check, row, targets};
 pub(crate) use messages::{describe, millis};
 use peer_log::PeerLog;
@@ -48,6 +50,7 @@ pub(crate) struct Prober {
     unreachable: Unreachable,
     health_log: PeerLog,
     path_log: PeerLog,
+    checksums: ChecksumNeed,
 }
 
 impl Prober {
@@ -70,6 +73,7 @@ impl Prober {
             unreachable: Unreachable::default(),
             health_log: PeerLog::new(now),
             path_log: PeerLog::new(now),
+            checksums: ChecksumNeed::default(),
         }
     }
 
@@ -172,8 +176,17 @@ impl Prober {
     }
 
     /// Returns true if the underlay to some peer drops VXLAN packets without a UDP checksum.
-    pub(crate) fn needs_checksums(&self) -> bool {
+    fn needs_checksums(&self) -> bool {
         self.engine.needs_checksum().next().is_some()
+    }
+
+    pub(crate) fn keep_checksum_need_in(&mut self, file: std::path::PathBuf) {
+        self.checksums = ChecksumNeed::kept_in(file);
+    }
+
+    /// Returns false if this agent or the previous one has found that the underlay needs checksums.
+    pub(crate) fn may_omit_checksums(&mut self, now: Instant) -> bool {
+        !self.checksums.update(self.needs_checksums(), self.moment(now))
     }
 
     /// Returns true if a path to a peer has been selected.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tartan_api::verb::FastPathStatus;
 use tartan_dataplane::FastPathSetup;
 use tartan_decide::{World, query};
-use tartan_kernel::{CacheUsage, FastPathError};
+use tartan_kernel::{CacheUsage, FastPathError, Obstacles};
 use tartan_model::IfName;
 use tracing::{info, warn};
 
@@ -14,17 +14,15 @@ use crate::kernel::NodeKernel;
 use crate::monitor::{Context, Monitored, Samples};
 use crate::reply::error_chain;
 
-/// Maximum interval between checks of the conntrack settings, and maximum delay in reading other programs' changed
-/// rules.
+/// Maximum interval between checks of the conntrack settings.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Reading other programs' rules takes at most 1/`RULES_SHARE` of the agent's time.
-const RULES_SHARE: u32 = 100;
+/// Interval between checks for other programs' filters whose changes the kernel does not report.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Reading other programs' changed rules takes at most 1/`RULES_SHARE` of the agent's time.
+const RULES_SHARE: u32 = 20;
 /// Delay before a failed activation is retried. It doubles with each failure, up to [`LAST_RETRY`].
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(600);
-/// Delay before the flow cache is attached to a new pod's link, so that chained CNI plugins can add their qdiscs first.
-/// Applies only if the anti-spoofing guards use nftables.
-const PLUGIN_TIME: Duration = Duration::from_secs(2);
 /// Interval at which the agent checks whether the cache has been loaded.
 const LOAD_POLL: Duration = Duration::from_millis(5);
 
@@ -41,10 +39,8 @@ pub(super) struct FastPathSync {
     checked_at: Instant,
     /// The time of the next scheduled update, such as a retry.
     due: Option<Instant>,
-    limits: LimitCheck,
+    inspection: Inspection,
     failure: Option<Failure>,
-    /// The earliest time at which the cache may be attached to each pod's link. `None` until the first activation.
-    start_times: Option<BTreeMap<IfName, Instant>>,
 }
 
 struct Failure {
@@ -53,11 +49,12 @@ struct Failure {
     pause: Duration,
 }
 
-/// The result of the last search for other programs' rate limits and quotas, which the cache would bypass.
-struct LimitCheck {
-    /// A description of the limit that was found, or of the error that prevented the search.
-    obstacle: Option<String>,
+/// The result of the last search for other programs' rules and hooks that the cache would bypass.
+struct Inspection {
+    obstacles: Obstacles,
+    /// The earliest time at which changed rules are read.
     next_read: Instant,
+    next_poll: Instant,
     /// True while a network enables the fast path.
     is_needed: bool,
 }
@@ -75,14 +72,18 @@ impl FastPathSync {
             may_encapsulate: true,
             checked_at: now,
             due: None,
-            limits: LimitCheck { obstacle: None, next_read: now, is_needed: false },
+            inspection: Inspection {
+                obstacles: Obstacles::default(),
+                next_read: now,
+                next_poll: now,
+                is_needed: false,
+            },
             failure: None,
-            start_times: None,
         }
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.due
+        self.due.into_iter().chain(self.inspection.is_needed.then_some(self.inspection.next_poll)).min()
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -110,7 +111,7 @@ impl FastPathSync {
     /// have just fixed what blocked the fast path.
     pub(super) fn refresh(&mut self, kernel: &impl NodeKernel, is_user: bool, now: Instant) {
         if is_user {
-            (self.is_stale, self.limits.next_read) = (true, now);
+            (self.is_stale, self.inspection.next_read, self.inspection.next_poll) = (true, now, now);
             self.failure.iter_mut().for_each(|failure| failure.pause = FIRST_RETRY);
         }
         match kernel.fast_path_usage() {
@@ -122,14 +123,15 @@ impl FastPathSync {
     /// Activates, updates or removes the cache as needed. `world` is `None` once the node has left its cluster.
     pub(super) fn settle(&mut self, kernel: &mut impl NodeKernel, world: Option<&World>, now: Instant) {
         let is_due = self.due.is_some_and(|due| now >= due) || now >= self.checked_at + CHECK_INTERVAL;
-        let has_new_rules = self.limits.is_needed && kernel.has_unread_limits();
+        let has_new_rules = self.inspection.is_needed && self.inspection.update(kernel, now);
         if !self.is_stale && !is_due && !has_new_rules && !kernel.is_fast_path_stale() {
             return;
         }
         (self.is_stale, self.is_loading, self.checked_at, self.due) = (false, false, now, None);
         let setup = world.ok_or_else(|| "the node has left the cluster".to_owned());
         let setup = setup.and_then(|world| query::fast_path(world).map_err(|reason| reason.to_string()));
-        self.limits.is_needed = setup.is_ok();
+        self.inspection.is_needed = setup.is_ok();
+        kernel.expect_fast_path(setup.is_ok());
         let reason = setup.and_then(|setup| self.activate(kernel, setup, now)).err();
         if self.is_loading {
             return self.wake_at(now + LOAD_POLL);
@@ -157,16 +159,18 @@ impl FastPathSync {
         mut setup: FastPathSetup,
         now: Instant,
     ) -> Result<(), String> {
-        setup.encapsulates &= self.may_encapsulate;
-        self.limits.update(kernel, now);
-        if kernel.has_unread_limits() {
-            self.wake_at(self.limits.next_read);
+        self.inspection.update(kernel, now);
+        if let Some(obstacle) = &self.inspection.obstacles.for_pods {
+            return Err(format!("{obstacle}, which cached packets would bypass"));
         }
-        self.limits.obstacle.clone().map_or(Ok(()), Err)?;
+        if kernel.has_uninspected_rules() {
+            // The cache is paused until they are read.
+            return self.reason.clone().map_or(Ok(()), Err);
+        }
+        let has_tunnel_filter = self.inspection.obstacles.for_tunnels.is_some();
+        setup.encapsulates &= self.may_encapsulate && !has_tunnel_filter;
+        setup.decapsulates &= !has_tunnel_filter;
         if self.failure.as_ref().is_none_or(|failure| now >= failure.at + failure.pause) {
-            if !kernel.is_guarded_by_programs() {
-                self.hold_back_new_pods(&mut setup, now);
-            }
             let pause = self.failure.as_ref().map_or(FIRST_RETRY, |last| (last.pause * 2).min(LAST_RETRY));
             let attached = kernel.set_fast_path(Some(&setup));
             if matches!(attached, Err(FastPathError::Loading)) {
@@ -182,21 +186,6 @@ impl FastPathSync {
         let (message, retry_at) = (message.clone(), *at + *pause);
         self.wake_at(retry_at);
         Err(message)
-    }
-
-    /// Removes the links from `setup` that were added less than [`PLUGIN_TIME`] ago.
-    fn hold_back_new_pods(&mut self, setup: &mut FastPathSetup, now: Instant) {
-        let start = |link| match &self.start_times {
-            Some(known) => known.get(link).copied().unwrap_or(now + PLUGIN_TIME),
-            None => now,
-        };
-        let pods: BTreeMap<IfName, Instant> =
-            setup.pods.keys().map(|link| (link.clone(), start(link))).collect();
-        for (link, start) in pods.iter().filter(|(_, start)| **start > now) {
-            setup.pods.remove(link);
-            self.wake_at(*start);
-        }
-        self.start_times = Some(pods);
     }
 
     fn wake_at(&mut self, time: Instant) {
@@ -222,23 +211,28 @@ impl FastPathSync {
     }
 }
 
-impl LimitCheck {
-    /// Reads other programs' rules if they have changed. The longer a read takes, the longer the next one is delayed.
-    fn update(&mut self, kernel: &mut impl NodeKernel, now: Instant) {
-        if !kernel.has_unread_limits() || now < self.next_read {
-            return;
+impl Inspection {
+    /// Looks for obstacles if that is due. Returns true if the cache must then be updated or resumed.
+    fn update(&mut self, kernel: &mut impl NodeKernel, now: Instant) -> bool {
+        let is_outdated = kernel.has_uninspected_rules();
+        if now < self.next_poll && (!is_outdated || now < self.next_read) {
+            self.next_poll = if is_outdated { self.next_read } else { self.next_poll };
+            return false;
         }
         let start = Instant::now();
-        let found = kernel.foreign_limit();
-        let mut pause = (start.elapsed() * RULES_SHARE).min(CHECK_INTERVAL);
-        if found.is_err() {
+        let found = kernel.cache_obstacles();
+        let mut pause = start.elapsed() * RULES_SHARE;
+        let obstacles = found.unwrap_or_else(|error| {
             pause = pause.max(FIRST_RETRY);
+            let cause = format!("other programs may have unknown rules ({})", error_chain(&error));
+            Obstacles { for_pods: Some(cause), for_tunnels: None }
+        });
+        self.next_read = now + pause.min(CHECK_INTERVAL);
+        self.next_poll = self.next_read.max(now + POLL_INTERVAL);
+        if let Some(obstacle) = obstacles.for_tunnels.as_ref().filter(|_| obstacles != self.obstacles) {
+            info!("the fast path leaves VXLAN headers to the kernel: {obstacle}");
         }
-        self.next_read = now + pause;
-        self.obstacle = match found {
-            Ok(limit) => limit.map(|limit| limit.to_string()),
-            Err(error) => Some(format!("cannot check other programs' rules: {}", error_chain(&error))),
-        };
+        std::mem::replace(&mut self.obstacles, obstacles) != self.obstacles || is_outdated
     }
 }
 

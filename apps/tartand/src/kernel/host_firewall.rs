@@ -13,8 +13,6 @@ use tartan_model::{Cidr, Code, CutTraffic, Family, InterfaceAddress};
 use super::node_kernel::NodeKernel;
 use crate::monitor::{Conditions, Context, Monitored, Report};
 
-/// The table of Docker's nftables backend, from Docker 29 on.
-const DOCKER_TABLE: &str = "docker-bridges";
 /// Documentation addresses, which take the default route (RFC 5737, RFC 3849).
 const EXTERNAL_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
 const EXTERNAL_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xfffe, 0, 0, 0, 0, 1));
@@ -29,8 +27,6 @@ pub(crate) struct HostFirewall {
     obstacles: Vec<Obstacle>,
     leftover_passes: Vec<LeftoverPass>,
     docker_only: Vec<RulePlace>,
-    /// True if the agent has enabled forwarding, and Docker's nftables backend relies on a firewall that does not exist.
-    forwards_unfiltered: bool,
 }
 
 impl HostFirewall {
@@ -63,9 +59,6 @@ impl HostFirewall {
         self.obstacles = obstacles(&self.chains, &traffic);
         self.leftover_passes = leftover_passes(&self.chains, &pools);
         self.docker_only = docker_only_rules(&self.chains, &docker_subnets(world), &pools);
-        self.forwards_unfiltered = kernel.has_enabled_forwarding()
-            && self.chains.iter().any(|chain| chain.table == DOCKER_TABLE)
-            && self.chains.iter().all(|chain| chain.drops_by_default != Some(true));
     }
 
     pub(crate) fn blocks_pods(&self) -> bool {
@@ -130,12 +123,6 @@ impl Monitored for HostFirewall {
                  that names Tartan's pool"
             );
             out.push(Report::new(Code::HostRuleOnlyForDocker, message).counting(self.docker_only.len()));
-        }
-        if self.forwards_unfiltered {
-            let message = "this host forwards packets between all its interfaces: Tartan has enabled forwarding, and Docker's \
-                           nftables backend leaves the firewall to you; add a forward chain with the policy drop \
-                           (docs/guides/egress.md)";
-            out.add(Code::ForwardingUnfiltered, message);
         }
     }
 }

@@ -16,7 +16,7 @@ use tartan_dataplane::{
 use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
     BpfError, CacheUsage, CachedBytes, ConnectionEvents, DenialLog, Denied, FastPathError, FdbUsage,
-    FlowLogError, ForeignLimit, Kernel, KernelError, Marks, NetnsError, Refused, RouteMatch, TcpConnection,
+    FlowLogError, Kernel, KernelError, Marks, NetnsError, Obstacles, Refused, RouteMatch, TcpConnection,
     supports_address_protocol,
 };
 use tartan_model::{
@@ -207,19 +207,17 @@ pub trait NodeKernel: Dataplane {
         Ok(ForeignNat::default())
     }
 
-    /// Returns true if an agent has enabled IP forwarding since the last boot, and no DROP policy was set for it.
-    fn has_enabled_forwarding(&self) -> bool {
+    /// Sets whether new links are prepared for the flow cache.
+    fn expect_fast_path(&mut self, _is_expected: bool) {}
+
+    /// Returns true if the flow cache waits for [`NodeKernel::cache_obstacles`].
+    fn has_uninspected_rules(&self) -> bool {
         false
     }
 
-    /// Returns true if the result of [`NodeKernel::foreign_limit`] may have changed.
-    fn has_unread_limits(&self) -> bool {
-        false
-    }
-
-    /// Returns another program's rate limit or quota, which the flow cache must not bypass.
-    fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
-        Ok(None)
+    /// Returns the rules and hooks of other programs that the flow cache must not bypass.
+    fn cache_obstacles(&mut self) -> Result<Obstacles, KernelError> {
+        Ok(Obstacles::default())
     }
 
     /// Returns the total packets and bytes that these devices have sent.
@@ -422,16 +420,16 @@ impl NodeKernel for Kernel {
         Kernel::foreign_nat(self, ports)
     }
 
-    fn has_enabled_forwarding(&self) -> bool {
-        Kernel::has_enabled_forwarding(self)
+    fn expect_fast_path(&mut self, is_expected: bool) {
+        Kernel::expect_fast_path(self, is_expected);
     }
 
-    fn has_unread_limits(&self) -> bool {
-        Kernel::has_unread_limits(self)
+    fn has_uninspected_rules(&self) -> bool {
+        Kernel::has_uninspected_rules(self)
     }
 
-    fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
-        Kernel::foreign_limit(self)
+    fn cache_obstacles(&mut self) -> Result<Obstacles, KernelError> {
+        Kernel::cache_obstacles(self)
     }
 
     fn sent(&mut self, devices: &[IfName]) -> Sent {

@@ -12,7 +12,7 @@ use super::message::{self, Operation};
 use crate::by_family;
 use crate::nftables::CtDirection::{Original, Reply};
 use crate::nftables::KeyType::{Address, Mark};
-use crate::nftables::{ByFamily, Chain, DROP, Field, Rule, Set, Statement};
+use crate::nftables::{ByFamily, Chain, DROP, Field, Rule, Set, Statement, halves, is_family};
 use crate::reserved::priority;
 
 /// The addresses to which a pod may open connections.
@@ -45,11 +45,11 @@ pub fn chains() -> [Chain; 2] {
         let delete =
             |sets: &ByFamily| Statement::Delete(sets[f].name.clone(), message::learned_key(f).into());
         [
-            vec![Operation::Allow.matches(f), add(&LEARNED), delete(&EXPIRED), DROP],
-            vec![Operation::Expire.matches(f), add(&EXPIRED), delete(&LEARNED), DROP],
+            vec![Operation::Allow.matches(f), is_family(f), add(&LEARNED), delete(&EXPIRED), DROP],
+            vec![Operation::Expire.matches(f), is_family(f), add(&EXPIRED), delete(&LEARNED), DROP],
             // Expiry must take effect even if the other set is full. The message is then not confirmed.
-            vec![Operation::Expire.matches(f), delete(&LEARNED)],
-            vec![Operation::Remove.matches(f), delete(&LEARNED), delete(&EXPIRED), DROP],
+            vec![Operation::Expire.matches(f), is_family(f), delete(&LEARNED)],
+            vec![Operation::Remove.matches(f), is_family(f), delete(&LEARNED), delete(&EXPIRED), DROP],
         ]
     });
     message::chains("learn", priority::LEARNED_ADDRESSES, rules.collect())
@@ -57,8 +57,8 @@ pub fn chains() -> [Chain; 2] {
 
 /// Returns the conditions, of which one holds if the client has looked up the server by a name of this set.
 pub fn conditions(set: u64) -> impl Iterator<Item = Rule> {
-    let [a, b, c, d, e, f, g, h] = set.to_ne_bytes();
-    let [first, second] = [[a, b, c, d], [e, f, g, h]].map(|half| Field::Constant(u32::from_ne_bytes(half)));
+    // `nft` takes these constants for plain numbers, like the raw bytes of a message.
+    let [first, second] = halves(set).map(|half| Field::Random { first: half, count: 1 });
     let key =
         move |family| [first, second, Field::CtSource(Original, family), Field::CtSource(Reply, family)];
     let learned = Family::ALL.map(|family| vec![LEARNED[family].contains(key(family))]);

@@ -1,11 +1,11 @@
 //! The packets by which the agent changes dynamic sets.
 //!
 //! An nftables transaction makes other programs, such as `iptables-restore`, start again. So the agent sends a packet to the
-//! loopback address instead, and a rule copies its fields into a set. The rule then drops the packet, which tells the sender
+//! loopback interface instead, and a rule copies its fields into a set. The rule then drops the packet, which tells the sender
 //! that it has worked. Only a process with `CAP_NET_RAW` in the node's namespace can send one, and such a process could also forge
 //! DNS answers.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use tartan_model::Family;
 
@@ -19,7 +19,6 @@ const MAGIC: &[u8] = b"tartan";
 const OPERATION_AT: u8 = 6;
 const SET_AT: u8 = 8;
 const CLIENT_AT: u8 = 16;
-const SERVER_AT: u8 = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message {
@@ -57,11 +56,20 @@ impl Operation {
 }
 
 impl Message {
+    /// Returns the source and the destination of the IP packet. A learned address is carried there, because `nft` cannot load a rule
+    /// that uses raw bytes as the addresses in a key.
+    pub fn addresses(self) -> (IpAddr, IpAddr) {
+        match self {
+            Message::Allow(it) | Message::Expire(it) | Message::Remove(it) => (it.client, it.server),
+            _ => (Ipv4Addr::LOCALHOST.into(), Ipv4Addr::LOCALHOST.into()),
+        }
+    }
+
     /// Returns the payload of the IP packet.
     pub fn encode(self) -> Vec<u8> {
         let none = IpAddr::from([0; 4]);
         let about = |client| LearnedAddress { set: 0, client, server: none };
-        let (operation, LearnedAddress { set, client, server }) = match self {
+        let (operation, LearnedAddress { set, client, .. }) = match self {
             Message::Allow(address) => (Operation::Allow, address),
             Message::Expire(address) => (Operation::Expire, address),
             Message::Remove(address) => (Operation::Remove, address),
@@ -72,11 +80,9 @@ impl Message {
             Message::StopHolding => (Operation::StopHolding, about(none)),
         };
         let mut bytes = [MAGIC, &[operation as u8, Family::of(client).bits()], &set.to_ne_bytes()].concat();
-        for address in [client, server] {
-            match address {
-                IpAddr::V4(address) => bytes.extend(address.octets().into_iter().chain([0; 12])),
-                IpAddr::V6(address) => bytes.extend(address.octets()),
-            }
+        match client {
+            IpAddr::V4(address) => bytes.extend(address.octets()),
+            IpAddr::V6(address) => bytes.extend(address.octets()),
         }
         bytes
     }
@@ -91,8 +97,8 @@ pub(super) const fn learned_key(family: Family) -> [Field; 4] {
     [
         Field::Raw { offset: SET_AT, length: 4 },
         Field::Raw { offset: SET_AT + 4, length: 4 },
-        client(family),
-        Field::Raw { offset: SERVER_AT, length: family.bits() / 8 },
+        Field::Source(family),
+        Field::Destination(family),
     ]
 }
 

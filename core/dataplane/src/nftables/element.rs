@@ -104,7 +104,9 @@ impl Value {
 
 impl Element {
     pub(super) fn new(table: TableId, set: &'static Set, values: Arc<[Value]>) -> Element {
-        debug_assert!(values.iter().map(Value::key_type).eq(set.types()), "{values:?} do not fit {set:?}");
+        let stored_as = |kind| if kind == KeyType::Priority { KeyType::Mark } else { kind };
+        let types = set.types().map(stored_as);
+        debug_assert!(values.iter().map(Value::key_type).eq(types), "{values:?} do not fit {set:?}");
         Element { table, set, values }
     }
 

@@ -36,6 +36,11 @@ pub enum Statement {
     Not(Field, Cow<'static, [u8]>),
     /// Matches if a one-byte field is in this inclusive range.
     Between(Field, u8, u8),
+    /// Matches if a TCP segment has the flag ACK. A test of the protocol must precede it.
+    HasAck,
+    /// Matches if the transport protocol is one of these. Only the policy table can hold this statement and the next.
+    ProtocolIn(Vec<u8>),
+    ProtocolNotIn(Vec<u8>),
     /// Matches if the packet has more than this many bytes. In the family `bridge`, the Ethernet header does not count.
     LongerThan(u32),
     /// Matches this percentage of the packets, at random.
@@ -78,11 +83,10 @@ pub enum Statement {
     Mark(u32),
     /// Clears bits of the packet mark.
     Unmark(u32),
-    /// Replaces the bits `mask` of the conntrack mark.
-    MarkConnection {
-        mask: u32,
-        value: u32,
-    },
+    /// Adds conntrack labels.
+    Label(u128),
+    /// Puts the packet in the default conntrack zone, which makes later `NOTRACK` rules skip it.
+    KeepTracked,
     /// Sets the packet's priority to the value that a map has for these fields.
     SetPriority(Name, Vec<Field>),
     /// Sets the packet's priority to a constant.
@@ -101,6 +105,13 @@ pub enum Statement {
     TranslateSource(Family, Name, Vec<Field>),
     /// DNATs the connection to the address and port that a map has for these fields.
     Redirect(Family, Name, Vec<Field>),
+    /// DNATs the connection to the address and the port that two maps have for one key.
+    RedirectByTwoMaps {
+        family: Family,
+        addresses: Name,
+        ports: Name,
+        key: Vec<Field>,
+    },
     /// DNATs the connection to this address, and keeps its port.
     RedirectTo(IpAddr),
     /// DNATs the connection to an address of the interface on which it arrived.
@@ -227,11 +238,14 @@ pub enum Field {
     CtDestination(CtDirection, Family),
     CtSourcePort(CtDirection),
     CtDestinationPort(CtDirection),
-    /// These bits of a port. Like the following fields, it is valid only in the key of a lookup.
-    CtSourcePortBits(CtDirection, u16),
-    CtDestinationPortBits(CtDirection, u16),
-    /// These bits of the conntrack mark.
-    CtMark(u32),
+    CtLabels,
+    /// The protocol in the IP header. In IPv6, this can be an extension header.
+    NextHeader(Family),
+    /// A constant that `nft` takes for a protocol in an IPv6 packet. Like the following fields, it is valid only in the key of a
+    /// lookup.
+    Ipv6Protocol(u8),
+    /// The packet's priority in network byte order, as `nft` expects it in the key of an interval set.
+    OrderedPriority,
     /// A number in host byte order.
     Constant(u32),
     /// One of `count` consecutive numbers, at random and in host byte order.
@@ -260,6 +274,12 @@ pub fn is_address(field: fn(Family) -> Field, address: IpAddr) -> [Statement; 2]
         IpAddr::V6(address) => address.octets().to_vec(),
     };
     [is_family(Family::of(address)), is(field(Family::of(address)), bytes)]
+}
+
+/// Splits a number into two fields of a key, which together have its bytes in host order.
+pub(crate) fn halves(number: u64) -> [u32; 2] {
+    let [a, b, c, d, e, f, g, h] = number.to_ne_bytes();
+    [[a, b, c, d], [e, f, g, h]].map(u32::from_ne_bytes)
 }
 
 pub fn is_port(field: Field, port: u16) -> Statement {

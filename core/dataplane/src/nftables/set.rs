@@ -56,6 +56,10 @@ pub enum KeyType {
     Port,
     Vni,
     Mark,
+    /// A number that rules carry in the packet's priority.
+    Priority,
+    /// The labels of a connection.
+    Labels,
 }
 
 /// A set for IPv4 and one for IPv6. Declare it with [`by_family!`](crate::by_family).

@@ -8,7 +8,9 @@ use std::fmt;
 use std::net::IpAddr;
 
 use serde::Serialize;
-use tartan_model::{Family, PortBlock};
+use tartan_model::Family;
+
+use super::PortClass;
 
 /// A part of the ingress policies of remote pods. The peers are always pods on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -31,9 +33,9 @@ pub enum RemoteRow {
 pub struct RemotePorts {
     /// The IANA protocol number.
     pub protocol: u8,
-    /// For ICMP, a "port" is `type * 256 + code`.
-    pub servers: PortBlock,
-    pub clients: PortBlock,
+    /// The first and the last port. For ICMP, a "port" is `type * 256 + code`.
+    pub servers: (u16, u16),
+    pub clients: (u16, u16),
     /// The ID of the peer set that gives the verdict.
     pub peers: u32,
 }
@@ -73,9 +75,9 @@ impl fmt::Display for RemoteRow {
             RemoteRow::Identity { id, ports, otherwise, about } => {
                 write!(f, "policy identity {id:08x} ingress")?;
                 for RemotePorts { protocol, servers, clients, peers } in ports {
-                    write!(f, " {protocol}/{servers}")?;
-                    if *clients != PortBlock::ALL {
-                        write!(f, " from {clients}")?;
+                    write!(f, " {protocol}/{}-{}", servers.0, servers.1)?;
+                    if *clients != PortClass::ALL {
+                        write!(f, " from {}-{}", clients.0, clients.1)?;
                     }
                     write!(f, " by {peers:08x}")?;
                 }

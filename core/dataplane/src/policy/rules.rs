@@ -11,11 +11,11 @@ pub mod strays;
 
 use std::collections::BTreeSet;
 
-use tartan_model::Family;
+use tartan_model::{Family, IfName};
 
 pub use shared::{
-    DENY_CHAINS, EPOCH_SET, HAIRPIN, ISOLATED, LOCAL_PODS, LOG_GROUP, TO_NODE_PODS, identity_map, log_prefix,
-    verdict_of,
+    DENY_CHAINS, EPOCH_SET, HAIRPIN, ISOLATED, LOCAL_PODS, LOG_GROUP, PROTOCOLS_WITH_PORTS, TO_NODE_PODS,
+    identity_map, log_prefix, verdict_of,
 };
 use shared::{
     DENY_OTHER, MARK_EPOCH, NO_CONNECTION, accept_current_epoch, by_identity, client, deny_chain, is_reply,
@@ -23,10 +23,11 @@ use shared::{
 };
 
 use super::{Direction, Epoch, PolicyTable, Stage};
-use crate::lookups::learned;
+use crate::docker::is_link;
+use crate::lookups::{MESSAGE_PROTOCOL, learned};
 use crate::nftables::CtState::{Invalid, Untracked};
 use crate::nftables::{
-    ACCEPT, Chain, DEVICES, DROP, Field, Hook, PODS, Rule, Set, Statement, goto, is_family, is_not,
+    ACCEPT, Chain, DEVICES, DROP, Field, Hook, PODS, Rule, Set, Statement, goto, is, is_family, is_not,
 };
 use crate::reserved::{mark, priority};
 
@@ -45,6 +46,7 @@ const TO_NODE: &str = "to_node";
 /// Returns the static sets, including those for the given stages of policies on the node's interfaces.
 pub fn sets(stages: &BTreeSet<Stage>) -> Vec<Set> {
     let mut all = vec![&EPOCH_SET, &strays::STATIONS];
+    all.extend(strays::TAG_SETS);
     for family in Family::ALL {
         all.extend(Direction::ALL.map(|direction| identity_map(direction, family)));
         all.extend([&LOCAL_PODS, &ISOLATED, &TO_NODE_PODS, &HAIRPIN].map(|sets| &sets[family]));
@@ -58,10 +60,13 @@ pub fn sets(stages: &BTreeSet<Stage>) -> Vec<Set> {
 /// stage is in use, reply packets do not mark the connection with the policy generation, so that the client's next
 /// packet is still evaluated.
 pub fn chains(table: &PolicyTable) -> Vec<Chain> {
-    let &PolicyTable { epoch, ref stages, is_idle, .. } = table;
+    let &PolicyTable { epoch, ref stages, .. } = table;
     let has_pre_dnat = stages.contains(&Stage::BeforeDnat);
-    // While the table is replaced, the host chains of both tables must see `PRE_DNAT_ALLOWED`, so it is cleared here.
-    let mut forward = Vec::from_iter(has_pre_dnat.then(|| vec![Statement::Unmark(mark::PRE_DNAT_ALLOWED)]));
+    // While the table is replaced, the host chains of both tables must see `ALLOWED_EARLY`, so it is cleared here.
+    let mut forward = Vec::new();
+    if hosts::allows_early(stages) {
+        forward.push(vec![Statement::Unmark(mark::ALLOWED_EARLY)]);
+    }
     forward.extend([strays::entry(), accept_current_epoch()]);
     forward.extend(has_pre_dnat.then(|| vec![is_reply(), goto(EVALUATE_ONLY)]));
     forward.push(vec![goto(EVALUATE)]);
@@ -74,6 +79,12 @@ pub fn chains(table: &PolicyTable) -> Vec<Chain> {
     ];
     let mut output: Vec<Rule> =
         Family::ALL.map(|f| vec![is_family(f), LOCAL_PODS[f].lacks([Field::Source(f)]), ACCEPT]).into();
+    // A message about a learned address has the pod's address too. To drop it would confirm that it has taken effect.
+    output.push(vec![
+        is(Field::Protocol, &[MESSAGE_PROTOCOL]),
+        is_link(Field::Oifname, &IfName::LOOPBACK),
+        ACCEPT,
+    ]);
     output.push(vec![goto(FROM_POD_ADDRESS)]);
     let mut all = vec![
         deny(Direction::Ingress),
@@ -83,8 +94,8 @@ pub fn chains(table: &PolicyTable) -> Vec<Chain> {
         mark_epoch_chain(epoch),
         Chain::new(EVALUATE, evaluate(&goto(MARK_EPOCH))),
     ];
-    all.extend(strays::chains(is_idle));
-    all.extend(remote::chains(is_idle));
+    all.extend(strays::chains());
+    all.extend(remote::chains());
     all.extend(has_pre_dnat.then(|| Chain::new(EVALUATE_ONLY, evaluate(&ACCEPT))));
     all.extend([
         Chain::new(FROM_POD_ADDRESS, vec![accept_current_epoch(), vec![goto(EVALUATE)]]),
@@ -93,6 +104,7 @@ pub fn chains(table: &PolicyTable) -> Vec<Chain> {
         Chain::filter("input", Hook::Input, priority::POD_POLICY_INPUT, input),
         Chain::filter("output", Hook::Output, priority::POD_POLICY, output),
     ]);
+    all.extend(keep_tracked());
     all.extend(learned::chains());
     all.extend(hosts::chains(stages));
     all
@@ -102,7 +114,7 @@ pub fn chains(table: &PolicyTable) -> Vec<Chain> {
 /// rule has no verdict and no jump: adding such a rule would make the kernel validate all chains and all verdict map
 /// elements of the table (`nf_tables_newrule`, `nft_lookup_validate`).
 pub fn mark_epoch_chain(epoch: Epoch) -> Chain {
-    Chain::new(MARK_EPOCH, vec![vec![Statement::MarkConnection { mask: mark::EPOCH, value: epoch.mark() }]])
+    Chain::new(MARK_EPOCH, vec![vec![Statement::Label(epoch.labels())]])
 }
 
 /// Returns a deny chain. Logging is a separate rule, so that the packet is dropped even when the log's rate limit is
@@ -127,12 +139,35 @@ fn no_connection() -> Vec<Rule> {
 /// connections that the node opened are accepted.
 fn to_node() -> Vec<Rule> {
     let mut rules = vec![accept_current_epoch(), strays::group_membership()];
+    // No policy can be evaluated for a packet without a connection.
+    rules.extend(neighbor_discovery());
+    for family in Family::ALL {
+        let from_pod = TO_NODE_PODS[family].contains([Field::Source(family)]);
+        let is_odd = Statement::InState(&[Invalid, Untracked]);
+        rules.push(vec![is_odd, is_family(family), from_pod, goto(DENY_OTHER)]);
+    }
     for family in Family::ALL {
         let others = vec![TO_NODE_PODS[family].lacks([client(family)]), ACCEPT];
         rules.extend([strays::to_node(family), others, vec![by_identity(Direction::Egress, family)]]);
     }
     rules.push(vec![goto(MARK_EPOCH)]);
     rules
+}
+
+/// Returns the chains that keep the traffic between this node and the pods in [`TO_NODE_PODS`] tracked. NodeLocal DNSCache, for
+/// example, exempts its address from conntrack.
+fn keep_tracked() -> [Chain; 2] {
+    let (mut received, mut sent) = (Vec::new(), Vec::new());
+    for family in Family::ALL {
+        let [from_pod, to_pod] =
+            [Field::Source, Field::Destination].map(|end| TO_NODE_PODS[family].contains([end(family)]));
+        received.push(vec![is_family(family), from_pod, Statement::ToThisHost, Statement::KeepTracked]);
+        sent.push(vec![is_family(family), to_pod, Statement::KeepTracked]);
+    }
+    [
+        Chain::filter("tracked_in", Hook::Prerouting, priority::KEEP_TRACKED, received),
+        Chain::filter("tracked_out", Hook::Output, priority::KEEP_TRACKED, sent),
+    ]
 }
 
 /// Returns the rules that evaluate the client's egress policies, and then the server's ingress policies. `allowed` is

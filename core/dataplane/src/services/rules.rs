@@ -35,7 +35,9 @@ pub fn table(options: &Options) -> Table {
             chains.extend(rules.chains());
             let is_its = || vec![is_family(family), rules.sets.known.contains(rules.original_key())];
             sent.extend(for_each_protocol(&[is_its(), vec![goto(rules.name("source"))]].concat()));
-            received.extend(rules.remember().map(|remember| [is_its(), remember, vec![ACCEPT]].concat()));
+            if let Some(remember) = rules.remember(goto) {
+                received.extend(for_each_protocol(&[is_its(), remember].concat()));
+            }
         }
         let (node_port, other_port) = (node_port(family, port.name("select")), other_port(family));
         enter.extend([
@@ -87,7 +89,7 @@ pub(crate) fn translated() -> impl Iterator<Item = Rule> {
     })
 }
 
-/// Repeats a rule that reads a connection's original port. nft 1.0.6 loads such a rule only after a test for one protocol.
+/// Repeats a rule that reads a connection's original port, or translates a port by a key without one. nft 1.0.6 loads such a rule only after a test for one protocol.
 fn for_each_protocol(rule: &[Statement]) -> [Rule; 3] {
     Protocol::ALL.map(|protocol| [&[is(Field::Protocol, vec![protocol.number()])], rule].concat())
 }
@@ -212,15 +214,20 @@ impl FrontendRules<'_> {
         };
         // The packet's priority carries the affinity ID, because `nft` cannot list a rule with nested lookups.
         let recall = (!self.options.timeouts.is_empty()).then(|| {
-            let client = vec![Source(family), Field::Priority];
-            vec![
+            for_each_protocol(&[
                 is_family(family),
                 Statement::SetPriority(affinities.name.clone(), self.key()),
-                Statement::Redirect(family, sets::CLIENTS[family].name.clone(), client),
-            ]
+                Statement::RedirectByTwoMaps {
+                    family,
+                    addresses: sets::CLIENTS[family].name.clone(),
+                    ports: sets::CLIENT_PORTS[family].name.clone(),
+                    key: vec![Field::Priority, Source(family)],
+                },
+            ])
         });
         let [inner, outer] = DRAWS;
-        let pick = recall.into_iter().chain(vec![vec![jump(name("retry"))]; outer]).chain([vec![DROP]]);
+        let pick =
+            recall.into_iter().flatten().chain(vec![vec![jump(name("retry"))]; outer]).chain([vec![DROP]]);
         vec![
             Chain::new(name("draw"), slots::classes().map(draw).collect()),
             Chain::new(name("retry"), vec![vec![jump(name("draw"))]; inner]),
@@ -229,9 +236,9 @@ impl FrontendRules<'_> {
     }
 
     /// Returns the statements that record the endpoint of a connection with session affinity.
-    fn remember(&self) -> Option<Rule> {
+    fn remember(&self, enter: fn(Name) -> Statement) -> Option<Rule> {
         let load_id = Statement::SetPriority(self.sets.affinities.name.clone(), self.original_key());
-        (!self.options.timeouts.is_empty()).then(|| vec![load_id, jump(self.name("learn"))])
+        (!self.options.timeouts.is_empty()).then(|| vec![load_id, enter(self.name("learn"))])
     }
 
     fn learn(&self) -> Chain {
@@ -241,15 +248,19 @@ impl FrontendRules<'_> {
         }
         let load_id = Statement::SetPriority(self.sets.local_affinities.name.clone(), self.original_key());
         let with_timeout = |seconds: &u32| {
-            let learn = Statement::Learn {
-                map: sets::CLIENTS[family].name.clone(),
-                key: vec![Source(family), Field::Priority],
-                value: vec![Destination(family), DestinationPort],
+            let learn = |maps: &ByFamily, value: Field| Statement::Learn {
+                map: maps[family].name.clone(),
+                key: vec![Field::Priority, Source(family)],
+                value: vec![value],
                 seconds: *seconds,
             };
-            vec![sets::TIMEOUTS.contains([Field::Priority, Field::Constant(*seconds)]), learn]
+            vec![
+                sets::TIMEOUTS.contains([Field::Priority, Field::Constant(*seconds)]),
+                learn(&sets::CLIENTS, Destination(family)),
+                learn(&sets::CLIENT_PORTS, DestinationPort),
+            ]
         };
-        let mut rules = vec![[is_outside(family), vec![load_id]].concat()];
+        let mut rules = Vec::from(for_each_protocol(&[is_outside(family), vec![load_id]].concat()));
         rules.extend(self.options.timeouts.iter().map(with_timeout));
         rules.push(vec![Statement::SetPriorityTo(0)]);
         Chain::new(self.name("learn"), rules)
@@ -258,7 +269,8 @@ impl FrontendRules<'_> {
     /// Returns the chain that masquerades a connection, unless its replies are certain to pass this node.
     fn source(&self) -> Chain {
         let family = self.family;
-        let mut rules = Vec::from_iter(self.remember());
+        let mut rules: Vec<Rule> =
+            self.remember(jump).iter().flat_map(|rule| for_each_protocol(rule)).collect();
         rules.push(vec![
             sets::LOCAL_PODS[family].contains([Source(family), Destination(family)]),
             goto("leave"),

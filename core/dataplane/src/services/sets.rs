@@ -4,18 +4,23 @@ use tartan_model::Family;
 
 use super::Host;
 use crate::by_family;
-use crate::nftables::KeyType::{Address, Mark, Port, Prefix, Protocol};
+use crate::nftables::KeyType::{Address, Mark, Port, Prefix, Priority, Protocol};
 use crate::nftables::{ByFamily, Data, Field, Set};
 
 /// Maximum number of clients with session affinity in each address family.
 const MAX_CLIENTS: u32 = 262_144;
 
-/// Maps a client and an affinity ID to the endpoint of the client's last connection.
-pub static CLIENTS: ByFamily = by_family!("clients", |name, F| {
-    Set::new(name, &[Address(F), Mark]).with(Data::Learned(&[Address(F), Port])).limited_to(MAX_CLIENTS)
+/// Maps an affinity ID and a client to the address of the client's last endpoint. nft 1.0.6 aborts on a rule that updates a map
+/// if a field follows an IPv6 address in the key or the value. So the ID comes first, and the port is in [`CLIENT_PORTS`].
+pub static CLIENTS: ByFamily = by_family!("client_addresses", |name, F| {
+    Set::new(name, &[Priority, Address(F)]).with(Data::Learned(&[Address(F)])).limited_to(MAX_CLIENTS)
+});
+/// Maps the keys of [`CLIENTS`] to the endpoint's port.
+pub static CLIENT_PORTS: ByFamily = by_family!("client_ports", |name, F| {
+    Set::new(name, &[Priority, Address(F)]).with(Data::Learned(&[Port])).limited_to(MAX_CLIENTS)
 });
 /// Pairs each affinity ID with its timeout in seconds.
-pub(super) static TIMEOUTS: Set = Set::new("timeouts", &[Mark, Mark]);
+pub(super) static TIMEOUTS: Set = Set::new("affinity_timeouts", &[Priority, Mark]);
 /// The addresses that only Services use.
 pub static OWNED: ByFamily = by_family!("owned", |name, F| Set::new(name, &[Address(F)]));
 /// The frontends that accept only the clients in [`SOURCES`].
@@ -96,9 +101,11 @@ impl FrontendSets {
             local_endpoints: frontend_set!(host, "local_endpoints", "port_local_endpoints", [Mark], |F| {
                 Data::Values(&[Address(F), Port])
             }),
-            affinities: frontend_set!(host, "affinities", "port_affinities", [], |F| Data::Values(&[Mark])),
-            local_affinities: frontend_set!(host, "local_affinities", "port_local_affinities", [], |F| {
-                Data::Values(&[Mark])
+            affinities: frontend_set!(host, "affinity_ids", "port_affinity_ids", [], |F| Data::Values(&[
+                Priority
+            ])),
+            local_affinities: frontend_set!(host, "local_affinity_ids", "port_local_affinity_ids", [], |F| {
+                Data::Values(&[Priority])
             }),
         }
     }
@@ -112,7 +119,7 @@ impl FrontendSets {
 
 /// Returns the sets that are not [`FrontendSets`].
 pub(super) fn others() -> impl Iterator<Item = &'static Set> {
-    let addresses = [&CLIENTS, &OWNED, &RESTRICTED, &SOURCES, &REMOTE_NODES, &LOCAL_PODS];
+    let addresses = [&CLIENTS, &CLIENT_PORTS, &OWNED, &RESTRICTED, &SOURCES, &REMOTE_NODES, &LOCAL_PODS];
     let ranges = [&POD_RANGES, &SERVICE_RANGES, &NODE_PORT_RANGES];
     addresses.into_iter().chain(ranges).flat_map(|sets| &sets.0).chain([&TIMEOUTS])
 }

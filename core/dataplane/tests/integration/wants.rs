@@ -115,8 +115,7 @@ fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
     let epoch = Epoch::of(dice.roll(3).into());
     let stages = [vec![], vec![Stage::Local], vec![Stage::Local, Stage::Forwarded]];
     let stages = dice.pick(&stages).unwrap();
-    let of_table =
-        PolicyTable { intact: true, epoch, stages: stages.iter().copied().collect(), is_idle: false };
+    let of_table = PolicyTable { intact: true, epoch, stages: stages.iter().copied().collect() };
     let mut rows = vec![PolicyRow::Table(of_table)];
     let sets: Vec<AddressSetId> = (0..3).filter(|_| dice.is()).map(AddressSetId).collect();
     rows.extend(sets.iter().map(|id| want_addresses(dice, *id)));

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Family};
+use tartan_model::{Cidr, Family, Path};
 use tartan_objects::network::Network;
 
 use crate::bgp::services;
@@ -26,12 +26,21 @@ pub struct EgressRules {
     pub pods: Vec<Cidr>,
     /// The Service ranges to which nothing is forwarded. They do not overlap.
     pub services: Vec<Cidr>,
+    /// The pod ranges that other machines reach only at published ports and Services. They do not overlap.
+    pub closed: Vec<Cidr>,
+    /// The clients that can connect to a closed range all the same, apart from nodes.
+    pub admitted: Vec<(Cidr, Cidr)>,
 }
 
 impl EgressRules {
     /// Returns true if connections from one address to another are masqueraded with the node's address.
     pub(crate) fn is_masqueraded(&self, from: IpAddr, to: IpAddr) -> bool {
         any_pair_matches(&self.masquerade, from, to) && !any_pair_matches(&self.no_masquerade, from, to)
+    }
+
+    /// Returns true if a client that is neither a pod nor a node cannot connect to this address.
+    pub(crate) fn is_closed(&self, from: IpAddr, to: IpAddr) -> bool {
+        self.closed.iter().any(|range| range.contains(to)) && !any_pair_matches(&self.admitted, from, to)
     }
 
     /// Returns true if the addresses are in different networks, between which nothing is forwarded.
@@ -63,6 +72,12 @@ pub(crate) fn egress_rules(world: &World) -> Option<EgressRules> {
         out.no_masquerade.extend(
             from().flat_map(|from| exempt_destinations(own, from.family()).map(move |to| (*from, to))),
         );
+        // Kubernetes promises no such protection, and cloud load balancers connect to pods directly.
+        if own.network.bgp.is_none() && !world.workloads.reports_own_pods() {
+            out.closed.extend(from());
+            out.admitted
+                .extend(from().flat_map(|to| admitted_clients(own, to.family()).map(|from| (from, *to))));
+        }
     }
     exempt_probes(world, &mut out);
     let taken: Vec<Cidr> = all.iter().flat_map(|own| &own.ranges).copied().collect();
@@ -123,6 +138,18 @@ fn exempt_destinations(own: &NetworkRanges<'_>, family: Family) -> impl Iterator
     let all =
         own.ranges.iter().chain(&own.network.masquerade_exempt).copied().chain([Cidr::multicast(family)]);
     Cidr::aggregate(all.filter(move |range| range.family() == family)).into_iter()
+}
+
+/// Returns the sources from which a closed network accepts connections on other links than Tartan's. The network's own pods
+/// are among them only if their packets can arrive without a tunnel.
+fn admitted_clients(own: &NetworkRanges<'_>, family: Family) -> impl Iterator<Item = Cidr> {
+    let mut all = own.network.masquerade_exempt.clone();
+    for range in &own.ranges {
+        if own.network.paths.contains(&Path::Direct) || own.network.paths_to(range).contains(&Path::Direct) {
+            all.push(*range);
+        }
+    }
+    Cidr::aggregate(all.into_iter().filter(|range| range.family() == family)).into_iter()
 }
 
 /// Returns the pairs that masquerade traffic from outside the cluster to a segment's pool. `taken` lists the ranges of

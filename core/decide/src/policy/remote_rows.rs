@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use tartan_dataplane::policy::{PolicyRow, RemotePorts, RemoteRow};
-use tartan_model::{Family, PortBlock, StageVerdict};
+use tartan_model::{Family, StageVerdict};
 use tartan_policy::{Identity, PeerSetView, PortClass};
 
 pub(super) fn binding(address: IpAddr, identity: u64) -> PolicyRow {
@@ -13,10 +13,7 @@ pub(super) fn binding(address: IpAddr, identity: u64) -> PolicyRow {
 pub(super) fn identity(id: u64, identity: &Identity) -> PolicyRow {
     let mut ports = Vec::new();
     for &PortClass { protocol, first, last, clients, peers } in &identity.classes {
-        for servers in PortBlock::cover((first, last)) {
-            let pair = |clients| RemotePorts { protocol, servers, clients, peers: number(peers) };
-            ports.extend(PortBlock::cover(clients).map(pair));
-        }
+        ports.push(RemotePorts { protocol, servers: (first, last), clients, peers: number(peers) });
     }
     ports.sort();
     ports.shrink_to_fit();

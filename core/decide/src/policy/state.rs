@@ -47,8 +47,6 @@ pub struct PolicyState {
     epoch: u64,
     /// True if a verdict may have changed in this batch of updates, so that a new epoch has to begin.
     needs_new_epoch: bool,
-    /// Whether the engine was idle after the last batch.
-    was_idle: bool,
 }
 
 impl PolicyState {
@@ -67,7 +65,6 @@ impl PolicyState {
             are_nodes_stale: false,
             epoch: 0,
             needs_new_epoch: false,
-            was_idle: true,
         }
     }
 
@@ -370,10 +367,6 @@ impl PolicyState {
         let changes = self.rulebook.settle();
         dirty.extend(self.absorb(changes));
         dirty.extend(self.refresh_warnings(inputs).then_some(Scope::Node));
-        if self.was_idle != self.engine().is_idle() {
-            self.was_idle = !self.was_idle;
-            dirty.insert(Scope::Policy);
-        }
         let mut records = Vec::new();
         if std::mem::take(&mut self.needs_new_epoch) {
             self.epoch += 1;

@@ -69,8 +69,7 @@ fn table_rows(world: &World) -> Vec<rows::PolicyRow> {
         return Vec::new();
     }
     let (epoch, stages) = (rows::Epoch::of(world.policy.epoch()), host_rows::host_stages(&world.policy));
-    let is_idle = world.policy.engine().is_idle() && stages.is_empty();
-    let table = rows::PolicyRow::Table(rows::PolicyTable { intact: true, epoch, stages, is_idle });
+    let table = rows::PolicyRow::Table(rows::PolicyTable { intact: true, epoch, stages });
     let failsafe = world.policy.hosts().failsafe().iter().cloned().map(rows::PolicyRow::Failsafe);
     [table].into_iter().chain(failsafe).chain(host_rows::no_policy_rows(&world.policy)).collect()
 }

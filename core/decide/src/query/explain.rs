@@ -38,7 +38,12 @@ pub fn explain(
     query: &Explain,
     routing: &impl RoutingState,
 ) -> Result<Explanation, ExplainError> {
-    Ok(text::explanation(world, &trace(world, routing, query)?))
+    let mut trace = trace(world, routing, query)?;
+    if let Some(finding) = stages::unpublished(world, &trace) {
+        trace =
+            Trace { findings: vec![finding], ..Trace::new(&trace.query, (trace.from, trace.flow.server)) };
+    }
+    Ok(text::explanation(world, &trace))
 }
 
 /// Explains a connection to a Service by that to its first backend that is denied, or else to its first backend. Returns

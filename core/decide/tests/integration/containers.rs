@@ -451,7 +451,7 @@ fn explain_resolves_alias_shared_by_several_containers() {
         let key = key(name, "eth0");
         world.apply(Update::Attach(Attach { container, ..attach(&key, runtime, &[ip]) })).unwrap();
     }
-    let explanation = explain(&world, "192.0.2.7", "db", 80);
+    let explanation = explain(&world, "node:n1", "db", 80);
     assert_eq!((explanation.verdict, explanation.to.to_string()), (Verdict::Allow, "10.0.0.2".into()));
     assert!(
         explanation.reason.contains("2 pairs of containers, and all are allowed"),

@@ -24,7 +24,7 @@ macro_rules! classify {
 
 classify! {
     generated:
-        MarksAddresses, InSync, GossipsAt, StoreServers, ServiceRanges, ClusterResolvers, UnmigratedNode,
+        MarksAddresses, InSync, GossipsAt, StoreServers, StoreIsOpen, ServiceRanges, ClusterResolvers, UnmigratedNode,
         CalicoBlock, Resolvers, OwnLabels, Uplink, Nat, RouterLinks, Sleeve, WireGuard, Unreachable, PodCidrs,
         Node, PathState, PeerEncryption, Network, Object, Policy, PolicyObject,
         ServiceBackends, Authorizer, ReportsOwnPods, ServesNames, Namespace, Pod, ServiceAccount, RunningPod,

@@ -567,6 +567,7 @@ pub(crate) fn any_update() -> impl Strategy<Value = Update> {
             .prop_map(|(at, f, n)| Update::RestoredBlock(name(at), block(at, f, n))),
         2 => object_updates(),
         4 => policy_object_updates(),
+        1 => Just(Update::StoreIsOpen),
         1 => (1u8..3).prop_map(|n| Update::StoreServers([SocketAddr::new([192, 0, 2, n].into(), 2379)].into())),
         2 => prop::collection::vec((1u8..3, 0usize..2, prop::option::of(0u8..4)), 0..3).prop_map(|waiting| {
             Update::Waiting(waiting.into_iter().map(|(n, at, requested_block)| request(n, at, requested_block)).collect())

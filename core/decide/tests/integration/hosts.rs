@@ -317,7 +317,10 @@ fn explain_evaluates_host_policies_for_forwarded_traffic() {
     let (pod, remote_pod, allowed, denied) = ("10.10.1.3", "10.10.2.3", "192.0.2.7", "192.0.2.8");
     let verdict = |world: &World, from: &str, to: &str| explain(world, from, to, (6, 80)).verdict;
     let rules = "ingress: [{action: Allow, source: {nets: [192.0.2.7/32]}}]";
-    let mut world = cluster([link("eth0"), policy(rules)]);
+    assert_eq!(verdict(&cluster([]), allowed, pod), Verdict::Deny, "the port is not published");
+    let mut routed = sample_network(0, 0, "preset: flannel");
+    routed.masquerade = false;
+    let mut world = cluster([Update::Network(name(0), Some(routed)), link("eth0"), policy(rules)]);
     assert_eq!(verdict(&world, denied, "node:n1"), Verdict::Deny);
     assert_eq!(verdict(&world, denied, pod), Verdict::Allow);
     apply_batch(&mut world, [policy(&format!("applyOnForward: true, {rules}"))]);
@@ -363,4 +366,20 @@ fn host_endpoint_applies_to_both_address_families() {
             }
         }
     }
+}
+
+#[test]
+fn a_store_without_credentials_is_guarded_on_all_addresses_of_its_node() {
+    let guards = |updates: Vec<Update>| {
+        let servers = Update::StoreServers(["172.30.0.2:2379".parse().unwrap()].into());
+        let dual =
+            [Update::Uplink(Ok(uplink(&[4, 6], 1500))), Update::Node(id(2), Some(node(2, &[4, 6]))), servers];
+        let world = cluster(dual.into_iter().chain(updates));
+        let decided = world.scopes().into_iter().filter_map(|scope| world.decide(&scope).choice);
+        let rows = decided.flat_map(|choice| lower(&choice, None));
+        rows.filter(|row| matches!(row, Row::Element(it) if tartan_dataplane::exposure::STORE.has(it)))
+            .count()
+    };
+    assert_eq!(guards(Vec::new()), 0);
+    assert_eq!(guards(vec![Update::StoreIsOpen]), 4, "two ports on two addresses");
 }

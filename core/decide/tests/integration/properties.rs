@@ -407,7 +407,7 @@ proptest! {
             for row in decision.choice.iter().flat_map(|choice| lower(choice, None)) {
                 let other = seen.insert(row.key(), scope.clone());
                 // Nodes behind the same NAT share a public address.
-                let shared = matches!(&row, Row::Element(element) if NODES.has(element));
+                let shared = matches!(&row, Row::Element(element) if NODES.has(element) || element.table == tartan_dataplane::exposure::TABLE);
                 prop_assert!(shared || other.is_none() || other == Some(scope.clone()), "{row}: {other:?} and {scope}");
             }
         }

@@ -164,11 +164,6 @@ impl<K: Key> Engine<K> {
         }
     }
 
-    /// Returns true if no policy exists, and nothing else restricts an endpoint.
-    pub fn is_idle(&self) -> bool {
-        self.policies.is_empty() && self.identities.is_empty()
-    }
-
     /// Returns the number of policies.
     pub fn policy_count(&self) -> usize {
         self.policies.len()

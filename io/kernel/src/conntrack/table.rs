@@ -5,14 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tartan_bpf::{CachedBytes, connection_id};
-use tartan_dataplane::policy::Epoch;
 use tartan_dataplane::{ConnectionOrigin, TrackedConnection};
 
 use super::{
-    CTA_ID, CTA_IP_V4_DST, CTA_IP_V4_SRC, CTA_IP_V6_DST, CTA_IP_V6_SRC, CTA_MARK, CTA_PROTO_DST_PORT,
+    CTA_ID, CTA_IP_V4_DST, CTA_IP_V4_SRC, CTA_IP_V6_DST, CTA_IP_V6_SRC, CTA_LABELS, CTA_PROTO_DST_PORT,
     CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL,
     CTA_PROTOINFO_TCP_STATE, CTA_STATUS, CTA_TIMEOUT, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO,
-    CTA_TUPLE_REPLY, Conntrack, IP_CT_TCP_FLAG_BE_LIBERAL, IPS_ASSURED, IPS_SEEN_REPLY,
+    CTA_TUPLE_REPLY, Conntrack, IP_CT_TCP_FLAG_BE_LIBERAL, IPS_ASSURED, IPS_SEEN_REPLY, epoch_level,
 };
 use crate::KernelError;
 use crate::rtnl::Message;
@@ -104,7 +103,7 @@ impl ConnectionTable {
 
     /// Parses a ctnetlink message's payload.
     pub(super) fn parse(&self, payload: &[u8], now_us: u64) -> Option<TrackedConnection> {
-        let mut fields: [Option<&[u8]>; CTA_TIMESTAMP as usize + 1] = Default::default();
+        let mut fields: [Option<&[u8]>; CTA_LABELS as usize + 1] = Default::default();
         for (kind, value) in wire::attributes(payload.get(4..)?) {
             fields.get_mut(usize::from(kind)).into_iter().for_each(|field| *field = Some(value));
         }
@@ -155,7 +154,7 @@ impl ConnectionTable {
             is_answered: status & IPS_SEEN_REPLY != 0,
             is_assured: status & IPS_ASSURED != 0,
             origin: if is_picked_up { ConnectionOrigin::PickedUp } else { ConnectionOrigin::Application },
-            allowed_in: field(CTA_MARK).and_then(wire::be_u32).and_then(Epoch::of_mark),
+            allowed_in: field(CTA_LABELS).and_then(epoch_level),
             bytes: bytes[0].zip(bytes[1]).map(<[u64; 2]>::from),
         })
     }

@@ -24,6 +24,8 @@ use crate::{KernelError, Refused};
 const TABLE: &str = "filter";
 /// The base chain that jumps to `DOCKER-USER`.
 const FORWARD: &str = "FORWARD";
+/// The table of Docker's nftables backend, from Docker 29 on.
+const NFTABLES_BACKEND: &str = "docker-bridges";
 const COMMENT: &str = "tartan";
 
 /// For IPv4 and for IPv6, whether Tartan's rule is in its place. `None` means that `DOCKER-USER` does not exist.
@@ -112,6 +114,16 @@ fn has_chain(nft: &mut Nftables, family: Family, chain: &str) -> Result<bool, Ke
     nft.exists(NFT_MSG_GETCHAIN, foreign::nfproto_of(family), &named)
 }
 
+/// Returns true if Docker uses its nftables backend. A `DOCKER-USER` chain is then a leftover.
+///
+/// # Errors
+/// Fails if nftables cannot be read.
+pub(super) fn uses_nftables(nft: &mut Nftables) -> Result<bool, KernelError> {
+    let named = Attributes::default().text(NFTA_TABLE_NAME, NFTABLES_BACKEND);
+    Ok(nft.exists(NFT_MSG_GETTABLE, NFPROTO_IPV4, &named)?
+        || nft.exists(NFT_MSG_GETTABLE, NFPROTO_IPV6, &named)?)
+}
+
 /// Returns true if Docker filters this address family, that is, if both `DOCKER-USER` and `FORWARD` exist.
 ///
 /// # Errors
@@ -169,9 +181,13 @@ pub(crate) fn describe_rule(family: Family, chain: &str) -> String {
     format!("rule in chain {chain} of table {family} {TABLE}")
 }
 
-/// Returns true if a notification reports a change to `DOCKER-USER` or `FORWARD`, or to one of their rules.
+/// Returns true if a notification reports a change to `DOCKER-USER` or `FORWARD`, to one of their rules, or to the table of the
+/// nftables backend.
 pub(super) fn affects_docker_chains(message: &Message<'_>) -> bool {
     let attribute = match socket::kind_of(message) {
+        Some(NFT_MSG_NEWTABLE | NFT_MSG_DELTABLE) => {
+            return socket::body(message).and_then(socket::table_of) == Some(NFTABLES_BACKEND);
+        }
         Some(NFT_MSG_NEWCHAIN | NFT_MSG_DELCHAIN) => NFTA_CHAIN_NAME,
         Some(NFT_MSG_NEWRULE | NFT_MSG_DELRULE) => NFTA_RULE_CHAIN,
         _ => return false,

@@ -162,7 +162,8 @@ fn decode_values(types: &[KeyType], first: &[u8], last: &[u8]) -> Option<Vec<Val
             KeyType::Vni => {
                 Vni::try_from(bytes.iter().fold(0, |vni, byte| vni << 8 | u32::from(*byte))).ok()?.into()
             }
-            KeyType::Mark => u32::from_ne_bytes(*bytes.first_chunk()?).into(),
+            KeyType::Labels => return None,
+            KeyType::Mark | KeyType::Priority => u32::from_ne_bytes(*bytes.first_chunk()?).into(),
         })
     };
     types.iter().map(decode).collect()
@@ -245,13 +246,13 @@ mod tests {
             KeyType::Protocol => Protocol::Sctp.into(),
             KeyType::Port => Value::Port(8472),
             KeyType::Vni => Value::Vni(16_777_215.try_into().unwrap()),
-            KeyType::Mark => Value::Mark(0x0102_0304),
+            KeyType::Mark | KeyType::Priority | KeyType::Labels => Value::Mark(0x0102_0304),
         }
     }
 
     #[test]
     fn elements_round_trip() {
-        for table in Ruleset::default().tables(false, None) {
+        for table in Ruleset::default().tables(false, None, &Default::default()) {
             for set in table.sets {
                 let element = Element { table: table.id, set, values: set.types().map(sample).collect() };
                 let encoded = RawElement::from(&element).encode(true);

@@ -10,6 +10,7 @@ use tartan_dataplane::nftables::{
 };
 use tartan_model::Family;
 
+use super::elements::RawElement;
 use super::fields::{FieldSource, hop_limit_offset, source_of};
 use super::set_types;
 use super::socket::Batch;
@@ -20,6 +21,9 @@ use crate::wire::{Attributes, octets};
 const COUNTER_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
 /// How long the measured rate of a key is kept after its last packet.
 const RATE_TIMEOUT_SECONDS: u32 = 60;
+
+/// The name of a set that belongs to one rule. The kernel replaces `%d` with a number.
+pub(super) const ANONYMOUS_SET: &str = "__set%d";
 
 impl Batch {
     /// Creates a table, or changes the flags of an existing one.
@@ -83,9 +87,40 @@ impl Batch {
 
     fn add_rules(&mut self, table: TableId, chain: &Chain) {
         for rule in &chain.rules {
-            let attributes = encode_rule(in_table(table.name).text(NFTA_RULE_CHAIN, &chain.name), rule);
+            // Named sets have the ID 1, and no other message has this position.
+            let set_id = u32::try_from(self.len() + 2).unwrap_or(u32::MAX);
+            for statement in rule {
+                if let Statement::ProtocolIn(protocols) | Statement::ProtocolNotIn(protocols) = statement {
+                    self.add_protocol_set(table, set_id, protocols);
+                }
+            }
+            let attributes =
+                encode_rule(in_table(table.name).text(NFTA_RULE_CHAIN, &chain.name), rule, set_id);
             self.push(NFT_MSG_NEWRULE, table.family, NLM_F_CREATE | NLM_F_APPEND, attributes);
         }
+    }
+
+    /// Creates the anonymous set of the next rule. The kernel deletes it with that rule.
+    fn add_protocol_set(&mut self, table: TableId, id: u32, protocols: &[u8]) {
+        let size = Attributes::default().number(NFTA_SET_DESC_SIZE, protocols.len() as u32);
+        let set = in_table(table.name)
+            .text(NFTA_SET_NAME, ANONYMOUS_SET)
+            .number(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS | NFT_SET_CONSTANT)
+            .number(NFTA_SET_KEY_TYPE, TYPE_INET_PROTOCOL)
+            .number(NFTA_SET_KEY_LEN, 1)
+            .nested(NFTA_SET_DESC, size)
+            .number(NFTA_SET_ID, id);
+        self.push(NFT_MSG_NEWSET, table.family, NLM_F_CREATE, set);
+        let mut list = Attributes::default();
+        for protocol in protocols {
+            list = list
+                .nested(NFTA_LIST_ELEM, RawElement::new(ANONYMOUS_SET, vec![*protocol], None).encode(true));
+        }
+        let elements = in_table(table.name)
+            .text(NFTA_SET_ELEM_LIST_SET, ANONYMOUS_SET)
+            .number(NFTA_SET_ELEM_LIST_SET_ID, id)
+            .nested(NFTA_SET_ELEM_LIST_ELEMENTS, list);
+        self.push(NFT_MSG_NEWSETELEM, table.family, NLM_F_CREATE, elements);
     }
 }
 
@@ -162,10 +197,12 @@ fn field_lengths(key: &[KeyType]) -> Attributes {
 /// Returns the `nft` data type of a key field. Only `nft` uses it, to format the set's elements.
 const fn nft_type(part: KeyType) -> u32 {
     match part {
-        KeyType::Vni => TYPE_INTEGER,
+        // nft 1.0.6 cannot list a set that has the type of labels.
+        KeyType::Vni | KeyType::Labels => TYPE_INTEGER,
         KeyType::Address(Family::Ipv4) | KeyType::Prefix(Family::Ipv4) => TYPE_IPADDR,
         KeyType::Address(Family::Ipv6) | KeyType::Prefix(Family::Ipv6) => TYPE_IP6ADDR,
         KeyType::Mark => TYPE_MARK,
+        KeyType::Priority => TYPE_CLASSID,
         KeyType::Mac => TYPE_ETHERADDR,
         KeyType::Protocol => TYPE_INET_PROTOCOL,
         KeyType::Port => TYPE_INET_SERVICE,
@@ -176,9 +213,9 @@ const fn nft_type(part: KeyType) -> u32 {
 /// Returns the length of a key field in bytes.
 pub(super) const fn length(part: KeyType) -> usize {
     match part {
-        KeyType::IfName => 16,
+        KeyType::IfName | KeyType::Labels => 16,
         KeyType::Address(family) | KeyType::Prefix(family) => family.bits() as usize / 8,
-        KeyType::Mark => 4,
+        KeyType::Mark | KeyType::Priority => 4,
         KeyType::Mac => 6,
         KeyType::Protocol => 1,
         KeyType::Port => 2,
@@ -210,11 +247,12 @@ pub(super) fn encode_chain(table: TableId, chain: &Chain) -> Attributes {
         .text(NFTA_CHAIN_TYPE, kind)
 }
 
-/// Appends a rule's expressions and comment to `attributes`, which name its table and chain.
-pub(super) fn encode_rule(attributes: Attributes, rule: &Rule) -> Attributes {
+/// Appends a rule's expressions and comment to `attributes`, which name its table and chain. `set_id` identifies its
+/// anonymous set, if it has one.
+pub(super) fn encode_rule(attributes: Attributes, rule: &Rule, set_id: u32) -> Attributes {
     let list = rule
         .iter()
-        .flat_map(expressions)
+        .flat_map(|statement| expressions(statement, set_id))
         .fold(Attributes::default(), |all, one| all.nested(NFTA_LIST_ELEM, one));
     rule.iter().fold(attributes.nested(NFTA_RULE_EXPRESSIONS, list), |all, statement| match statement {
         Statement::Comment(text) if !text.is_empty() => all.bytes(NFTA_RULE_USERDATA, &encode_comment(text)),
@@ -230,13 +268,22 @@ pub(super) fn encode_comment(comment: &str) -> Vec<u8> {
     [&[NFTNL_UDATA_RULE_COMMENT, u8::try_from(text.len() + 1).unwrap_or(u8::MAX)], text, &[0]].concat()
 }
 
-pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
+pub(super) fn expressions(statement: &Statement, set_id: u32) -> Vec<Attributes> {
+    let in_protocols = |flags| {
+        lookup_fields(ANONYMOUS_SET, &[Field::Protocol], |lookup| {
+            lookup.number(NFTA_LOOKUP_SET_ID, set_id).number(NFTA_LOOKUP_FLAGS, flags)
+        })
+    };
     let has_any = |load, bits| vec![load, bitwise(bits, 0), compare(NFT_CMP_NEQ, &[0; 4])];
     match statement {
         Statement::Is(field, value) => vec![load(*field, 0), compare(NFT_CMP_EQ, value)],
         Statement::Not(field, value) => vec![load(*field, 0), compare(NFT_CMP_NEQ, value)],
         Statement::Between(field, first, last) => {
             vec![load(*field, 0), compare(NFT_CMP_GTE, &[*first]), compare(NFT_CMP_LTE, &[*last])]
+        }
+        Statement::HasAck => {
+            let flags = load(Field::Raw { offset: 13, length: 1 }, 0);
+            vec![flags, bitwise_at(0, [0x10], [0]), compare(NFT_CMP_NEQ, &[0])]
         }
         Statement::Limit(rate) => vec![limit(*rate, 0)],
         Statement::OverRate(set, key, rate) => dynamic(set, key, NFT_DYNSET_OP_UPDATE, |update| {
@@ -273,11 +320,10 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
         Statement::IsNotSnat => {
             vec![load_ct(NFT_CT_STATUS, None, 0), bitwise(IPS_SRC_NAT, 0), compare(NFT_CMP_EQ, &[0; 4])]
         }
-        Statement::MarkConnection { mask, value } => {
-            let set =
-                Attributes::default().number(NFTA_CT_KEY, NFT_CT_MARK).number(NFTA_CT_SREG, NFT_REG32_00);
-            vec![load_ct(NFT_CT_MARK, None, 0), bitwise(!mask, *value), expression("ct", set)]
-        }
+        Statement::ProtocolIn(_) => in_protocols(0),
+        Statement::ProtocolNotIn(_) => in_protocols(NFT_LOOKUP_F_INV),
+        Statement::Label(labels) => set_ct(NFT_CT_LABELS, &labels.to_ne_bytes()),
+        Statement::KeepTracked => set_ct(NFT_CT_ZONE, &[0; 2]),
         Statement::Dispatch(map, fields) => lookup_fields(map, fields, |lookup| {
             lookup.number(NFTA_LOOKUP_DREG, NFT_REG_VERDICT).number(NFTA_LOOKUP_FLAGS, 0)
         }),
@@ -296,11 +342,7 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
         Statement::Unmarked(bits) => {
             vec![packet_mark(NFTA_META_DREG), bitwise(*bits, 0), compare(NFT_CMP_EQ, &[0; 4])]
         }
-        Statement::SetPriority(map, fields) => [
-            lookup_fields(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00)),
-            vec![set_priority()],
-        ]
-        .concat(),
+        Statement::SetPriority(map, fields) => [map_value(map, fields, 0), vec![set_priority()]].concat(),
         Statement::SetPriorityTo(value) => {
             vec![immediate(NFT_REG32_00, &value.to_ne_bytes()), set_priority()]
         }
@@ -331,7 +373,11 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
         Statement::FromOtherHost => {
             vec![address_type(NFTA_FIB_F_SADDR), compare(NFT_CMP_NEQ, &RTN_LOCAL.to_ne_bytes())]
         }
-        Statement::Redirect(family, map, fields) => dnat(*family, map, fields),
+        Statement::Redirect(family, map, fields) => [map_value(map, fields, 0), vec![dnat(*family)]].concat(),
+        Statement::RedirectByTwoMaps { family, addresses, ports, key } => {
+            let port = map_value(ports, key, port_register(*family));
+            [map_value(addresses, key, 0), port, vec![dnat(*family)]].concat()
+        }
         Statement::RedirectTo(address) => {
             vec![
                 immediate(NFT_REG32_00, &octets(*address)),
@@ -375,6 +421,11 @@ fn set_priority() -> Attributes {
         "meta",
         Attributes::default().number(NFTA_META_SREG, NFT_REG32_00).number(NFTA_META_KEY, NFT_META_PRIORITY),
     )
+}
+
+fn set_ct(key: u32, value: &[u8]) -> Vec<Attributes> {
+    let data = Attributes::default().number(NFTA_CT_KEY, key).number(NFTA_CT_SREG, NFT_REG32_00);
+    vec![immediate(NFT_REG32_00, value), expression("ct", data)]
 }
 
 fn load_ct(key: u32, direction: Option<CtDirection>, register: u32) -> Attributes {
@@ -429,14 +480,18 @@ fn bitwise_at<const N: usize>(register: u32, mask: [u8; N], xor: [u8; N]) -> Att
 /// Compares a host-order number with `value`. The number is converted to network byte order first, because the kernel
 /// compares byte by byte (net/netfilter/nft_cmp.c).
 fn compare_number(number: Attributes, op: u32, value: u32) -> Vec<Attributes> {
-    let registers = Attributes::default()
-        .number(NFTA_BYTEORDER_SREG, NFT_REG32_00)
-        .number(NFTA_BYTEORDER_DREG, NFT_REG32_00);
-    let order = registers
+    vec![number, to_network_order(0), compare(op, &value.to_be_bytes())]
+}
+
+/// Converts the number in the register `NFT_REG32_00 + register` to network byte order.
+fn to_network_order(register: u32) -> Attributes {
+    let order = Attributes::default()
+        .number(NFTA_BYTEORDER_SREG, NFT_REG32_00 + register)
+        .number(NFTA_BYTEORDER_DREG, NFT_REG32_00 + register)
         .number(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON)
         .number(NFTA_BYTEORDER_LEN, 4)
         .number(NFTA_BYTEORDER_SIZE, 4);
-    vec![number, expression("byteorder", order), compare(op, &value.to_be_bytes())]
+    expression("byteorder", order)
 }
 
 fn packet_length() -> Attributes {
@@ -465,12 +520,10 @@ fn load_fields(fields: &[Field], mut register: u32) -> (Vec<Attributes>, u32) {
     for field in fields {
         all.push(load(*field, register));
         all.extend(match *field {
-            Field::CtMark(mask) => Some(bitwise_at(register, mask.to_ne_bytes(), [0; 4])),
             // `nft` cannot print an immediate value in a key, so the constant overwrites a copy of the mark.
             Field::Constant(value) => Some(bitwise_at(register, [0; 4], value.to_ne_bytes())),
-            Field::CtSourcePortBits(_, mask) | Field::CtDestinationPortBits(_, mask) if mask != u16::MAX => {
-                Some(bitwise_at(register, mask.to_be_bytes(), [0; 2]))
-            }
+            Field::Ipv6Protocol(protocol) => Some(bitwise_at(register, [0], [protocol])),
+            Field::OrderedPriority => Some(to_network_order(register)),
             _ => None,
         });
         register += source_of(*field).length().div_ceil(4);
@@ -512,19 +565,31 @@ fn address_type(flags: u32) -> Attributes {
     expression("fib", data.number(NFTA_FIB_FLAGS, flags))
 }
 
-/// Looks up the fields in a map, and DNATs the connection to the address and port found there.
-fn dnat(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
-    // The port is in the register after the address, which takes one register for IPv4 and four for IPv6.
-    let registers = u32::from(family.bits()) / 32;
-    let data = nat_to_register(NFT_NAT_DNAT, family).number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + registers);
-    let mut all = lookup_fields(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00));
-    all.push(expression("nat", data));
+/// Looks up the fields in a map, and loads the value into the register `NFT_REG32_00 + register`. Earlier registers are kept.
+fn map_value(map: &str, fields: &[Field], register: u32) -> Vec<Attributes> {
+    let (mut all, _) = load_fields(fields, register);
+    let lookup = Attributes::default()
+        .text(NFTA_LOOKUP_SET, map)
+        .number(NFTA_LOOKUP_SREG, NFT_REG32_00 + register)
+        .number(NFTA_LOOKUP_DREG, NFT_REG32_00 + register);
+    all.push(expression("lookup", lookup));
     all
+}
+
+/// Returns the register after an address, which takes one register for IPv4 and four for IPv6.
+fn port_register(family: Family) -> u32 {
+    u32::from(family.bits()) / 32
+}
+
+/// DNATs the connection to the address and port in the first registers.
+fn dnat(family: Family) -> Attributes {
+    let port = NFT_REG32_00 + port_register(family);
+    expression("nat", nat_to_register(NFT_NAT_DNAT, family).number(NFTA_NAT_REG_PROTO_MIN, port))
 }
 
 /// Looks up the fields in a map, and SNATs the connection to the address found there.
 fn snat(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
-    let mut all = lookup_fields(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00));
+    let mut all = map_value(map, fields, 0);
     all.push(expression("nat", nat_to_register(NFT_NAT_SNAT, family)));
     all
 }

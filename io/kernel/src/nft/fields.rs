@@ -36,15 +36,15 @@ pub(super) fn source_of(field: Field) -> FieldSource {
     let ct = |key, direction, length| FieldSource::Conntrack { key, direction, length };
     match field {
         Field::CtProtocol => ct(NFT_CT_PROTOCOL, None, 1),
-        Field::CtMark(_) => ct(NFT_CT_MARK, None, 4),
+        Field::CtLabels => ct(NFT_CT_LABELS, None, 16),
+        Field::NextHeader(Family::Ipv4) => payload(NFT_PAYLOAD_NETWORK_HEADER, 9, 1),
+        Field::NextHeader(Family::Ipv6) | Field::Ipv6Protocol(_) => payload(NFT_PAYLOAD_NETWORK_HEADER, 6, 1),
         Field::CtSource(of, Family::Ipv4) => ct(NFT_CT_SRC_IP, Some(of), 4),
         Field::CtSource(of, Family::Ipv6) => ct(NFT_CT_SRC_IP6, Some(of), 16),
         Field::CtDestination(of, Family::Ipv4) => ct(NFT_CT_DST_IP, Some(of), 4),
         Field::CtDestination(of, Family::Ipv6) => ct(NFT_CT_DST_IP6, Some(of), 16),
-        Field::CtSourcePort(of) | Field::CtSourcePortBits(of, _) => ct(NFT_CT_PROTO_SRC, Some(of), 2),
-        Field::CtDestinationPort(of) | Field::CtDestinationPortBits(of, _) => {
-            ct(NFT_CT_PROTO_DST, Some(of), 2)
-        }
+        Field::CtSourcePort(of) => ct(NFT_CT_PROTO_SRC, Some(of), 2),
+        Field::CtDestinationPort(of) => ct(NFT_CT_PROTO_DST, Some(of), 2),
         Field::HopLimit(family) => payload(NFT_PAYLOAD_NETWORK_HEADER, hop_limit_offset(family), 1),
         Field::Ipv6DestinationHead => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 2),
         Field::Iifname => FieldSource::Meta { key: NFT_META_IIFNAME, length: 16 },
@@ -54,7 +54,7 @@ pub(super) fn source_of(field: Field) -> FieldSource {
         Field::Oifkind => FieldSource::Meta { key: NFT_META_OIFKIND, length: 16 },
         Field::Constant(_) => FieldSource::Meta { key: NFT_META_MARK, length: 4 },
         Field::Random { first, count } => FieldSource::Random { first, count },
-        Field::Priority => FieldSource::Meta { key: NFT_META_PRIORITY, length: 4 },
+        Field::Priority | Field::OrderedPriority => FieldSource::Meta { key: NFT_META_PRIORITY, length: 4 },
         Field::NextHop(Family::Ipv4) => FieldSource::Route { key: NFT_RT_NEXTHOP4, length: 4 },
         Field::NextHop(Family::Ipv6) => FieldSource::Route { key: NFT_RT_NEXTHOP6, length: 16 },
         Field::EtherDestination => payload(NFT_PAYLOAD_LL_HEADER, 0, 6),

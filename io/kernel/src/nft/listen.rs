@@ -11,7 +11,7 @@ use tartan_dataplane::{Notice, Row};
 use super::socket::{self, table_of};
 use super::tables::Tables;
 use super::uapi::*;
-use super::{docker, foreign, policy};
+use super::{Inspection, docker, policy};
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages};
 use crate::{KernelError, buffers, sys};
 
@@ -38,8 +38,6 @@ pub(crate) struct Changes {
     pub(crate) policy_stale: bool,
     /// Tables, chains or rules of other programs may have changed.
     pub(crate) foreign: bool,
-    /// Anything in the tables of other programs may have changed, including set elements.
-    pub(crate) foreign_contents: bool,
     /// The whole flow cache is outdated. Tartan's own changes of policies and set elements do not count, because they
     /// invalidate their flows when they are applied.
     pub(crate) concerns_any_flow: bool,
@@ -59,17 +57,20 @@ impl Listener {
 
     /// Reads all pending notifications. Changes to tables, chains, rules and sets are not reported as stale if they
     /// came from the socket of `tables`.
-    pub(crate) fn drain(&mut self, tables: &Tables) -> Changes {
+    pub(crate) fn drain(&mut self, tables: &Tables, inspection: &mut Inspection) -> Changes {
         let mut changes = Changes::default();
         loop {
             match rtnl::receive(&self.socket, &mut self.buffer, libc::MSG_DONTWAIT) {
                 Ok(()) => {
-                    Messages(&self.buffer).for_each(|message| handle_message(&message, tables, &mut changes))
+                    for message in Messages(&self.buffer) {
+                        inspection.note(&message);
+                        handle_message(&message, tables, &mut changes);
+                    }
                 }
                 Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return changes,
                 Err(error) => {
                     (changes.stale, changes.policy_stale, changes.foreign) = (true, true, true);
-                    (changes.foreign_contents, changes.concerns_any_flow) = (true, true);
+                    (changes.concerns_any_flow, *inspection) = (true, Inspection::default());
                     // After an overrun, keep reading. Any other error would repeat forever, so return.
                     if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EMSGSIZE)) {
                         return changes;
@@ -109,8 +110,6 @@ fn handle_message(message: &rtnl::Message<'_>, tables: &Tables, changes: &mut Ch
         matches!(socket::kind_of(message), Some(NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM | NFT_MSG_NEWGEN));
     changes.concerns_any_flow |= !(is_element && message.port() == ruleset_port);
     changes.foreign |= is_foreign(message);
-    changes.foreign_contents |= socket::kind_of(message) != Some(NFT_MSG_NEWGEN)
-        && !socket::body(message).and_then(table_of).is_some_and(foreign::is_own_table);
     changes.stale |= docker::affects_docker_chains(message) && message.port() != ruleset_port;
     let (Some((kind, family)), Some(body)) = (socket::kind_and_family(message), socket::body(message)) else {
         return;

@@ -4,7 +4,7 @@
 //! A connection is evaluated in three lookups. The pod's address selects an *identity* (a group of pods with the same
 //! policies), the server port selects a *peer set*, and the peer's address selects the verdict.
 //!
-//! An allowed connection stores the current *epoch*, a generation number, in its conntrack mark, and its later packets
+//! An allowed connection stores the current *epoch*, a generation number, in its conntrack labels, and its later packets
 //! skip evaluation. Advancing the epoch causes all established connections to be evaluated again.
 
 mod compare;
@@ -14,6 +14,7 @@ mod phase;
 mod read;
 mod remote;
 mod replace;
+mod tags;
 mod write;
 
 use std::collections::BTreeSet;
@@ -29,7 +30,7 @@ use super::writer::{
     Origin, Rejections, TableWriter, Transaction, WriteMode, is_table_conflict, read_error, table_error,
 };
 use super::{socket, support};
-use crate::conntrack::{Conntrack, MarkFilter};
+use crate::conntrack::Conntrack;
 use crate::fast_path::Affected;
 use crate::{KernelError, Refused, TcpConnection, sys};
 use phase::Phase;
@@ -51,8 +52,10 @@ pub(crate) struct Policy {
     state: Option<TableState>,
     /// True if this process wrote the table's static chains and sets.
     has_written: bool,
-    /// True if this process has cleared the conntrack marks that predate its table.
-    has_cleared_marks: bool,
+    /// True if the labels of all connections are known to be from the table's round of epochs.
+    has_valid_labels: bool,
+    /// True if connections may still have the conntrack marks that release 0.4.0 sets.
+    has_former_marks: bool,
     /// True from a failed replacement until the next [`Policy::read`]. The table may have lost rows that the caller still relies on.
     has_lost_rows: bool,
     /// The number of times that this process has written the table's static parts.
@@ -62,7 +65,7 @@ pub(crate) struct Policy {
 /// The state of the policy table that is cached between transactions.
 #[derive(Debug, Default, Clone, Copy)]
 struct TableState {
-    /// The epoch that the table writes into conntrack marks. `None` if the table is missing or its epoch is unreadable.
+    /// The epoch that the table writes into conntrack labels. `None` if the table is missing or its epoch is unreadable.
     epoch: Option<Epoch>,
     /// True if the table has missing, modified or unknown objects.
     is_damaged: bool,
@@ -92,7 +95,8 @@ impl Policy {
             connections: Conntrack::open()?,
             state: None,
             has_written: false,
-            has_cleared_marks: false,
+            has_valid_labels: false,
+            has_former_marks: false,
             has_lost_rows: false,
             static_writes: 0,
         })
@@ -106,7 +110,7 @@ impl Policy {
         let found = self.read_table()?;
         self.has_lost_rows = false;
         let Some(found) = found else {
-            (self.has_written, self.has_cleared_marks) = (false, false);
+            (self.has_written, self.has_valid_labels) = (false, false);
             return Ok(Vec::new());
         };
         let is_owned = found.flags == self.writer.flags
@@ -133,6 +137,14 @@ impl Policy {
         Ok(learned::elements(&mut self.writer.nft)?.iter().filter_map(learned::decode).collect())
     }
 
+    /// Takes ownership of the tables that a previous agent has left. Returns false if they still have an owner.
+    pub(crate) fn adopt(&mut self) -> bool {
+        let names = self.writer.nft.tables(ID.family).unwrap_or_default();
+        let existing =
+            [ID, TEMPORARY].into_iter().filter(|table| names.iter().any(|name| name == table.name));
+        self.writer.adopt(existing.map(|table| (table.family, table.name)))
+    }
+
     pub(crate) fn clear_learned(&mut self) {
         learned::clear(&mut self.writer.nft);
     }
@@ -155,6 +167,7 @@ impl Policy {
 
     fn read_table(&mut self) -> Result<Option<TableContents>, KernelError> {
         let found = read::read(&mut self.writer.nft)?;
+        self.has_former_marks |= found.as_ref().is_some_and(|found| found.uses_conntrack_marks);
         self.state = Some(found.as_ref().map_or_else(TableState::default, TableState::of));
         Ok(found)
     }
@@ -228,7 +241,7 @@ impl Policy {
     }
 
     fn remove(&mut self) -> Result<bool, Rejections> {
-        (self.state, self.has_written, self.has_cleared_marks) = (None, false, false);
+        (self.state, self.has_written, self.has_valid_labels) = (None, false, false);
         for table in [ID, TEMPORARY] {
             let mut txn = Transaction::default();
             txn.at(Origin::Table).delete_table(table.family, table.name);
@@ -246,56 +259,52 @@ impl Policy {
     /// transaction. The kernel activates interval sets after the rest of a transaction, so a packet could otherwise be
     /// evaluated against the old ranges and marked with the new epoch, and its connection would never be re-evaluated.
     ///
-    /// A damaged table is also replaced with its old epoch, which the old and the new table must share.
-    ///
     /// Some host endpoint policies are evaluated at an earlier hook than the one that marks the connection. A packet could skip
-    /// that hook in the old epoch and be marked with the new one, so no epoch is current while such packets are in flight.
+    /// that hook in the old epoch and be marked with the new one, so no epoch is current while such packets are in flight. The
+    /// same holds while the labels of all connections are cleared.
     fn change(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
         let Some(table) = changes.iter().find_map(RowChange::table) else { return self.transact(changes) };
-        let TableState { epoch: current, is_damaged, .. } =
-            *self.state().map_err(|error| read_failure(&error))?;
+        let state = *self.state().map_err(|error| read_failure(&error))?;
+        let current = state.epoch.unwrap_or(Epoch::NONE);
+        let keeps_labels = self.has_valid_labels && !state.is_damaged && current.can_advance_to(table.epoch);
         let has_earlier_hooks =
             [Stage::BeforeDnat, Stage::Forwarded].iter().any(|stage| table.stages.contains(stage));
-        let has_two_steps = current != Some(table.epoch)
-            && (is_damaged || has_earlier_hooks || changes.iter().any(RowChange::modifies_interval_set));
-        if !has_two_steps {
-            self.clear_stale_marks(table.epoch)?;
+        let needs_pause = !keeps_labels || (has_earlier_hooks && current != table.epoch);
+        let modifies_intervals = changes.iter().any(RowChange::modifies_interval_set);
+        if !needs_pause && (current == table.epoch || !modifies_intervals) {
             return self.transact(changes);
         }
-        let epoch = current.unwrap_or(previous_epoch(table.epoch));
-        if current.is_none() {
-            self.clear_stale_marks(epoch)?;
-        }
-        let with_old_epoch = PolicyRow::Table(PolicyTable { epoch, ..table.clone() });
+        let epoch = if needs_pause { Epoch::NONE } else { current };
+        let between = PolicyRow::Table(PolicyTable { epoch, intact: true, ..table.clone() });
         let mut first = changes.to_vec();
-        first
-            .iter_mut()
-            .filter(|change| change.table().is_some())
-            .for_each(|change| change.new = Some(&with_old_epoch));
+        for change in first.iter_mut().filter(|change| change.table().is_some()) {
+            change.new = Some(&between);
+        }
+        self.has_valid_labels = keeps_labels;
         let is_stale = self.transact(&first)?;
-        let new = PolicyRow::Table(table.clone());
-        self.clear_stale_marks(table.epoch)?;
-        if has_earlier_hooks {
-            let mut txn = Transaction::default();
-            txn.at(Origin::Table).empty_set(ID, &rules::EPOCH_SET);
-            self.writer.commit(txn)?;
+        if needs_pause && state.exists {
             sys::wait_rcu_grace_period();
         }
-        let advanced = self.transact(&[RowChange { new: Some(&new), old: Some(&with_old_epoch) }]);
-        let of_table = |(_, refused): (Origin, Refused)| (Origin::Table, refused);
-        advanced
-            .map(|more| is_stale || more)
-            .map_err(|rejections| rejections.into_iter().map(of_table).collect())
+        if !keeps_labels {
+            self.clear_labels().map_err(|error| read_failure(&error))?;
+        }
+        let new = PolicyRow::Table(table.clone());
+        match self.transact(&[RowChange { new: Some(&new), old: Some(&between) }]) {
+            Ok(more) => Ok(is_stale || more),
+            Err(rejections) => {
+                Err(rejections.into_iter().map(|(_, refused)| (Origin::Table, refused)).collect())
+            }
+        }
     }
 
     /// Commits the changes, updating the table in place if possible. A damaged table is recreated with its current
     /// rows. If the kernel does not support table ownership, falls back to an ordinary table. Returns true if more may
     /// have changed than was requested.
     fn transact(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
-        let TableState { epoch, is_damaged, exists } = *self.state().map_err(|error| read_failure(&error))?;
+        let TableState { is_damaged, exists, .. } = *self.state().map_err(|error| read_failure(&error))?;
         let table = changes.iter().find_map(RowChange::table);
-        if table.is_some() && !self.has_written && epoch.is_some() {
-            self.writer.adopt([(ID.family, ID.name)]);
+        if table.is_some() && !self.has_written && exists {
+            self.adopt();
         }
         let mut must_recreate = table.is_some() && (is_damaged || !exists);
         let mut mode = self.writer.mode();
@@ -324,11 +333,9 @@ impl Policy {
                     self.has_lost_rows = false;
                     self.record_commit(changes, mode);
                     let has_replaced = mode.recreate && exists;
-                    if has_replaced {
+                    if has_replaced && self.has_valid_labels {
                         // The previous table may have allowed connections that the policies deny.
-                        self.connections
-                            .clear_marks(MarkFilter::All)
-                            .map_err(|error| read_failure(&error))?;
+                        self.clear_labels().map_err(|error| read_failure(&error))?;
                     }
                     return Ok(has_replaced || !skipped.is_empty());
                 }
@@ -407,21 +414,16 @@ impl Policy {
         }
     }
 
-    /// Clears old epochs from conntrack marks, so that a reused epoch number cannot match an old connection.
-    ///
-    /// Before the epoch enters the lower or upper half of its range, clears the marks of that half. If there was no
-    /// table, or a previous agent wrote it, any mark may be old, so all are cleared.
-    fn clear_stale_marks(&mut self, epoch: Epoch) -> Result<(), Rejections> {
-        let previous =
-            self.state().map_err(|error| read_failure(&error))?.epoch.filter(|_| self.has_cleared_marks);
-        let marks = match previous {
-            Some(old) if old.is_upper() == epoch.is_upper() => return Ok(()),
-            Some(_) => MarkFilter::HalfOf(epoch),
-            None => MarkFilter::All,
-        };
-        let count = self.connections.clear_marks(marks).map_err(|error| read_failure(&error))?;
-        self.has_cleared_marks = true;
-        tracing::debug!(count, "cleared stale conntrack marks");
+    /// Clears the epochs of all connections, so that none can match a later epoch with the same labels.
+    fn clear_labels(&mut self) -> Result<(), KernelError> {
+        self.has_valid_labels = false;
+        if self.has_former_marks {
+            self.connections.clear_former_epochs()?;
+            self.has_former_marks = false;
+        }
+        let count = self.connections.clear_epochs()?;
+        self.has_valid_labels = true;
+        tracing::debug!(count, "cleared the policy epochs of connections");
         Ok(())
     }
 }
@@ -430,11 +432,6 @@ impl TableState {
     fn of(found: &TableContents) -> TableState {
         TableState { epoch: found.epoch, is_damaged: found.is_damaged, exists: true }
     }
-}
-
-fn previous_epoch(epoch: Epoch) -> Epoch {
-    // `Epoch::number` counts from 1, but `Epoch::of` counts from 0.
-    Epoch::of(u64::from(epoch.number()) + u64::from(Epoch::LAST.number()) - 2)
 }
 
 /// Returns true if a message refers to the policy table.

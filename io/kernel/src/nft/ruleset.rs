@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use tartan_dataplane::exposure::{self, Forwarding};
 use tartan_dataplane::nftables::{Table, TableFamily, TableId};
 use tartan_dataplane::{self as dataplane, DockerHost, Parts, Row, Step, StepError, reasons};
-use tartan_model::Family;
+use tartan_model::{Family, IfName};
 
 use super::docker::{self, UserChains};
 use super::elements;
@@ -23,28 +24,43 @@ pub(crate) struct Ruleset {
     uses_bpf: bool,
     /// The state of Docker's chains after the ruleset was last written.
     docker: UserChains,
-    /// The current host properties that the chains for Docker depend on.
-    host: DockerHost,
-    /// The address families whose `FORWARD` policy must be set to DROP once Docker filters them.
-    pending_drops: BTreeSet<Family>,
+    /// The current host properties that the chains depend on.
+    host: HostState,
+    /// The families whose `FORWARD` policy was last due. A failure is not retried until the ruleset is written again.
+    tried_drops: Vec<Family>,
     /// Returns true if the user has asked Docker not to set that policy.
     pub(crate) is_drop_declined: fn() -> bool,
     /// The value of `host` when the chains were last written, or `None` if Docker was absent.
     docker_host: Option<DockerHost>,
+    /// The host's forwarding when the chains were last written.
+    forwarding: Forwarding,
+}
+
+/// The properties of the host that the ruleset depends on.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct HostState {
+    /// Bridges that connect this host to other machines.
+    pub(crate) uplink_bridges: BTreeSet<IfName>,
+    pub(crate) has_docker_bridge: bool,
+    /// The families for which only an agent has enabled forwarding.
+    pub(crate) enabled_forwarding: BTreeSet<Family>,
+    /// The families that the host does not forward yet.
+    pub(crate) disabled_forwarding: BTreeSet<Family>,
 }
 
 impl Ruleset {
     pub(crate) fn open() -> Result<Ruleset, KernelError> {
         let row = dataplane::Ruleset::of(Parts::default());
         Ok(Ruleset {
-            tables: Tables::open(row.tables(false, None))?,
+            tables: Tables::open(row.tables(false, None, &Forwarding::default()))?,
             row,
             uses_bpf: false,
             docker: UserChains::default(),
-            host: DockerHost::default(),
-            pending_drops: BTreeSet::new(),
+            host: HostState::default(),
+            tried_drops: Vec::new(),
             is_drop_declined: || false,
             docker_host: None,
+            forwarding: Forwarding::default(),
         })
     }
 
@@ -60,12 +76,12 @@ impl Ruleset {
         self.tables.written = None;
     }
 
-    /// Updates the host properties that the chains for Docker depend on. Returns true if the ruleset may need to be
+    /// Updates the host properties that the chains depend on. Returns true if the ruleset may need to be
     /// rewritten.
-    pub(crate) fn update_host(&mut self, update: impl FnOnce(&mut DockerHost)) -> bool {
+    pub(crate) fn update_host(&mut self, update: impl FnOnce(&mut HostState)) -> bool {
         let before = self.host.clone();
         update(&mut self.host);
-        self.host != before && self.docker.exist()
+        self.host != before
     }
 
     /// Returns true if a table exists, whichever agent wrote it.
@@ -77,23 +93,34 @@ impl Ruleset {
     /// on.
     fn read_docker(&mut self) -> Result<(UserChains, Option<DockerHost>), KernelError> {
         let chains = UserChains::read(self.nft())?;
-        Ok((chains, chains.exist().then(|| self.host.clone())))
+        Ok((chains, chains.exist().then(|| DockerHost { uplink_bridges: self.host.uplink_bridges.clone() })))
     }
 
-    /// Sets the `FORWARD` policy to DROP for each family in `pending` that Docker filters, and returns those families.
-    ///
-    /// Docker sets that policy only if it enables IP forwarding itself (`setup_ip_forwarding.go`). `pending` lists the
-    /// families for which the agent enabled forwarding first. Families that Docker does not filter yet are remembered,
-    /// and the ruleset is reported as not intact once Docker starts to filter them.
-    pub(crate) fn apply_pending_drop_policies(&mut self, pending: BTreeSet<Family>) -> Vec<Family> {
-        self.pending_drops = pending;
-        let due = self.due_drops().unwrap_or_default();
-        for family in &due {
-            self.pending_drops.remove(family);
+    fn read_forwarding(&mut self) -> Result<Forwarding, KernelError> {
+        Ok(Forwarding {
+            // The rules must be in place before forwarding is enabled.
+            confined: &self.host.enabled_forwarding | &self.host.disabled_forwarding,
+            guards_docker: self.has_iptables_docker()?,
+            uplink_bridges: self.host.uplink_bridges.clone(),
+        })
+    }
+
+    /// Returns true if Docker runs with its iptables backend. The other backend creates its table before its bridges.
+    fn has_iptables_docker(&mut self) -> Result<bool, KernelError> {
+        Ok(self.host.has_docker_bridge && !docker::uses_nftables(self.nft())?)
+    }
+
+    /// Sets the `FORWARD` policy to DROP for each family that Docker filters and whose forwarding an agent has enabled, and
+    /// returns those families. Docker sets that policy only if it enables IP forwarding itself (`setup_ip_forwarding.go`).
+    pub(crate) fn apply_drop_policies(&mut self) -> Vec<Family> {
+        let mut due = self.due_drops().unwrap_or_default();
+        self.tried_drops.clone_from(&due);
+        due.retain(|family| {
             if (self.is_drop_declined)() {
-                continue;
+                return true;
             }
-            match docker::drop_by_default(&mut self.tables.writer.nft, *family) {
+            let result = docker::drop_by_default(&mut self.tables.writer.nft, *family);
+            match &result {
                 Ok(()) => tracing::info!(
                     "set the {family} policy of FORWARD to DROP, as Docker does if it starts first"
                 ),
@@ -101,13 +128,17 @@ impl Ruleset {
                     tracing::warn!("cannot set the {family} policy of FORWARD to DROP: {refused}")
                 }
             }
-        }
+            result.is_ok()
+        });
         due
     }
 
     fn due_drops(&mut self) -> Result<Vec<Family>, KernelError> {
         let mut due = Vec::new();
-        for family in &self.pending_drops {
+        if self.host.enabled_forwarding.is_empty() || !self.has_iptables_docker()? {
+            return Ok(due);
+        }
+        for family in &self.host.enabled_forwarding {
             due.extend(docker::is_filtering(&mut self.tables.writer.nft, *family)?.then_some(*family));
         }
         Ok(due)
@@ -118,7 +149,8 @@ impl Ruleset {
         let Some(seen) = self.tables.fingerprint()? else { return Ok(Vec::new()) };
         let is_intact = self.tables.written == Some(seen)
             && self.read_docker()? == (self.docker, self.docker_host.clone())
-            && self.due_drops()?.is_empty();
+            && self.read_forwarding()? == self.forwarding
+            && self.due_drops()?.iter().all(|family| self.tried_drops.contains(family));
         let mut row = if is_intact { self.row.clone() } else { self.read_row()? };
         if is_intact && self.tables.has_undeclared()? {
             // The placeholder makes the row differ from the desired one, so the next write deletes the previous agent's tables.
@@ -133,10 +165,10 @@ impl Ruleset {
     /// Returns the counters of dropped packets, per interface and reason.
     pub(crate) fn denied(&mut self) -> Result<Vec<Denied>, KernelError> {
         let mut all = Vec::new();
-        for family in TableFamily::ALL {
-            for reason in reasons(family).iter().copied() {
-                let counters =
-                    elements::dump(self.nft(), family.into(), reason.set(), elements::decode_counter)?;
+        let main = TableFamily::ALL.map(|family| (TableId::from(family), reasons(family)));
+        for (table, reasons) in main.into_iter().chain([(exposure::TABLE, &exposure::REASONS[..])]) {
+            for reason in reasons.iter().copied() {
+                let counters = elements::dump(self.nft(), table, reason.set(), elements::decode_counter)?;
                 all.extend(counters.into_iter().map(|(interface, packets, bytes)| Denied {
                     interface,
                     reason,
@@ -176,11 +208,15 @@ impl Ruleset {
         let row = if wanted.parts.is_some() { wanted.clone() } else { wanted.added_to(&self.read_row()?) };
         self.row = dataplane::Ruleset { intact: true, ..row };
         (self.docker, self.docker_host) = self.read_docker()?;
+        self.forwarding = self.read_forwarding()?;
         let parts = self.row.parts.unwrap_or_default();
         let is_needed =
             |table: &Table| table.id.name != TableId::MAIN || parts.needs(table.id.family, self.uses_bpf);
-        let tables =
-            self.row.tables(self.uses_bpf, self.docker_host.as_ref()).into_iter().partition(is_needed);
+        let tables = self
+            .row
+            .tables(self.uses_bpf, self.docker_host.as_ref(), &self.forwarding)
+            .into_iter()
+            .partition(is_needed);
         // A previous agent's feature tables stay until this one knows whether it needs them.
         self.tables.declare(tables, wanted.parts.is_none())
     }

@@ -13,6 +13,7 @@ const DATA_TYPEOF: u8 = 4;
 // `enum expr_types`
 const EXPR_PAYLOAD: u32 = 7;
 const EXPR_META: u32 = 9;
+const EXPR_CT: u32 = 12;
 const EXPR_CONCAT: u32 = 13;
 const EXPR_NUMGEN: u32 = 23;
 // `enum proto_desc_id`
@@ -23,11 +24,11 @@ const DESC_ETHER: u32 = 17;
 
 pub(super) fn user_data(table: TableFamily, set: &Set) -> Vec<u8> {
     let mut all = Vec::new();
-    if matches!(set.key, [KeyType::IfName | KeyType::Mark]) {
+    if matches!(set.key, [KeyType::IfName | KeyType::Mark | KeyType::Priority | KeyType::Labels]) {
         all.extend(entry(NFTNL_UDATA_SET_KEYBYTEORDER, &BYTEORDER_HOST_ENDIAN.to_ne_bytes()));
     }
     let (key, data) = set.listed_as.split_at_checked(set.key.len()).unwrap_or_default();
-    if matches!(set.data, Data::Values([KeyType::Mark])) || data == [Field::Priority] {
+    if matches!(set.data, Data::Values([KeyType::Priority])) || data == [Field::Priority] {
         all.extend(entry(NFTNL_UDATA_SET_DATABYTEORDER, &BYTEORDER_HOST_ENDIAN.to_ne_bytes()));
     }
     for (kind, fields) in [(KEY_TYPEOF, key), (DATA_TYPEOF, data)] {
@@ -55,6 +56,7 @@ fn type_of(table: TableFamily, field: Field) -> Vec<u8> {
         (Field::Destination(Family::Ipv6), _) => (EXPR_PAYLOAD, vec![DESC_IP6, 9]),
         (Field::SourcePort, _) => (EXPR_PAYLOAD, vec![DESC_TH, 1]),
         (Field::DestinationPort, _) => (EXPR_PAYLOAD, vec![DESC_TH, 2]),
+        (Field::CtLabels, _) => (EXPR_CT, vec![NFT_CT_LABELS, u32::MAX]),
         (_, FieldSource::Payload { base, offset, length }) => {
             (EXPR_PAYLOAD, vec![0, 0, base + 1, offset * 8, length * 8])
         }

@@ -1,6 +1,7 @@
 //! The netlink socket to nf_tables: commits batches as atomic transactions, and dumps tables, chains, rules and sets.
 
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
 use netlink_sys::Socket;
@@ -63,6 +64,12 @@ impl Batch {
     /// Returns true if the batch has no messages.
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
+    }
+}
+
+impl AsFd for Nftables {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }
 

@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use tartan_dataplane::nftables::{Set, Table, TableFamily, TableId};
 use tartan_dataplane::services::eviction;
-use tartan_dataplane::{Element, Notice, Row, Step, StepError, egress};
+use tartan_dataplane::{Element, Notice, Row, Step, StepError, egress, exposure};
 
 use super::encode::in_table;
 use super::socket::{self, Batch, Nftables};
@@ -101,15 +101,19 @@ impl Tables {
         Ok(all)
     }
 
-    /// Deletes the elements that packets have added to a set, unless they satisfy `keep`.
-    pub(crate) fn prune(
+    /// Returns what `select` makes of each element of a set.
+    pub(crate) fn select<T>(
         &mut self,
         table: TableId,
         set: &'static Set,
-        keep: &dyn Fn(&Element) -> bool,
-    ) -> Result<(), KernelError> {
-        let is_stale = |bytes: &[u8]| elements::decode(table, set, bytes).filter(|element| !keep(element));
-        let mut stale = elements::dump(&mut self.writer.nft, table, set, is_stale)?;
+        select: impl Fn(Element) -> Option<T>,
+    ) -> Result<Vec<T>, KernelError> {
+        let read = |bytes: &[u8]| elements::decode(table, set, bytes).and_then(&select);
+        elements::dump(&mut self.writer.nft, table, set, read)
+    }
+
+    /// Deletes elements that packets have added, in one transaction.
+    pub(crate) fn prune(&mut self, table: TableId, mut stale: Vec<Element>) {
         // An element that has expired meanwhile makes its whole transaction fail.
         for _ in 0..PRUNE_ATTEMPTS {
             let mut txn = Transaction::new(WriteMode { one_per_message: true, ..self.writer.mode() });
@@ -123,7 +127,6 @@ impl Tables {
                 .collect();
             stale = (0..).zip(stale).filter(|(index, _)| !gone.contains(index)).map(|(_, it)| it).collect();
         }
-        Ok(())
     }
 
     /// Returns the family and name of each table of the ruleset that is in the kernel.
@@ -157,8 +160,7 @@ impl Tables {
         let (mut txn, mut is_built) = (Transaction::default(), true);
         if writes {
             if self.written.is_none() && self.writer.flags != 0 {
-                let existing = self.existing().unwrap_or_default();
-                self.writer.adopt(existing.iter().map(|(family, name)| (*family, name.as_str())));
+                self.adopt();
             }
             is_built = self.append_tables(&mut txn).is_ok();
         }
@@ -168,7 +170,7 @@ impl Tables {
         if is_built && self.writer.commit(txn).is_ok() && (!writes || self.record_fingerprint()) {
             return results;
         }
-        if let Some(error) = writes.then(|| self.write_separately()).and_then(Result::err) {
+        if let Some(error) = writes.then(|| self.write_separately(steps)).and_then(Result::err) {
             self.written = None;
             let failed = steps.iter().zip(&mut results).filter(|(step, _)| element_of(step).is_none());
             failed.for_each(|(_, result)| *result = Err(error.clone()));
@@ -178,6 +180,12 @@ impl Tables {
         }
         self.apply_elements_separately(steps, &mut results);
         results
+    }
+
+    /// Takes ownership of the tables that a previous agent has left. Returns false if they still have an owner.
+    pub(crate) fn adopt(&mut self) -> bool {
+        let existing = self.existing().unwrap_or_default();
+        self.writer.adopt(existing.iter().map(|(family, name)| (*family, name.as_str())))
     }
 
     /// Deletes all tables, with their elements.
@@ -277,13 +285,20 @@ impl Tables {
     }
 
     /// Writes each table in a transaction of its own. A feature's table that the kernel does not support is left out,
-    /// except the one for egress gateways: without it, selected pods would leave with another address.
-    fn write_separately(&mut self) -> StepResult {
+    /// unless traffic would then pass that must not.
+    fn write_separately(&mut self, steps: &[Step]) -> StepResult {
         let unreadable = |error: KernelError| table_error(TableId::MAIN, read_error(&error));
         for table in self.needed.clone() {
-            match self.write_table(&table) {
+            // A previous agent's sets are emptied, so their new elements belong in the same transaction, unless one is rejected.
+            let refill = if self.unread.contains(&table.id) { steps } else { &[] };
+            let mut outcome = self.write_table(&table, refill);
+            if outcome.is_err() && !refill.is_empty() {
+                outcome = self.write_table(&table, &[]);
+            }
+            match outcome {
                 Err(error @ StepError::NoKernelOptions(_))
-                    if table.id.name != TableId::MAIN && table.id != egress::TABLE =>
+                    if table.id.name != TableId::MAIN
+                        && ![egress::TABLE, exposure::TABLE].contains(&table.id) =>
                 {
                     self.waiting.extend(read_elements(&mut self.writer.nft, [&table]).map_err(unreadable)?);
                     self.needed.retain(|needed| needed.id != table.id);
@@ -303,11 +318,16 @@ impl Tables {
     }
 
     /// Writes one table. If it cannot be updated in place, or contains unknown objects, it is recreated with its current elements.
-    fn write_table(&mut self, table: &Table) -> StepResult {
+    fn write_table(&mut self, table: &Table, refill: &[Step]) -> StepResult {
         let mut last = Refused::from_errno(libc::EBUSY);
         for mode in std::iter::successors(Some(self.writer.mode()), |mode| mode.after_conflict()) {
             let mut txn = Transaction::new(mode);
             let built = self.append_table(&mut txn, table, mode).map_err(|error| read_error(&error));
+            for (_, element) in
+                refill.iter().filter_map(element_of).filter(|(add, it)| *add && it.table == table.id)
+            {
+                txn.element(Origin::ExistingRow, true, table.id, element.into());
+            }
             match built.and_then(|()| self.writer.commit(txn).map_err(first_error)) {
                 Ok(()) if self.confirm(table) => {
                     self.writer.record_success(mode);

@@ -111,6 +111,8 @@ pub(crate) const NFTA_RULE_USERDATA: u16 = 7;
 pub(crate) const NFT_SET_ELEM_INTERVAL_END: u32 = 0x1;
 
 // enum nft_set_flags
+pub(crate) const NFT_SET_ANONYMOUS: u32 = 0x1;
+pub(crate) const NFT_SET_CONSTANT: u32 = 0x2;
 pub(crate) const NFT_SET_INTERVAL: u32 = 0x4;
 pub(crate) const NFT_SET_MAP: u32 = 0x8;
 pub(crate) const NFT_SET_TIMEOUT: u32 = 0x10;
@@ -148,6 +150,7 @@ pub(crate) const NFTA_SET_ELEM_KEY_END: u16 = 10;
 // enum nft_set_elem_list_attributes
 pub(crate) const NFTA_SET_ELEM_LIST_SET: u16 = 2;
 pub(crate) const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+pub(crate) const NFTA_SET_ELEM_LIST_SET_ID: u16 = 4;
 
 // enum nft_data_types
 pub(crate) const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
@@ -218,6 +221,7 @@ pub(crate) const NFT_LOOKUP_F_INV: u32 = 0x1;
 pub(crate) const NFTA_LOOKUP_SET: u16 = 1;
 pub(crate) const NFTA_LOOKUP_SREG: u16 = 2;
 pub(crate) const NFTA_LOOKUP_DREG: u16 = 3;
+pub(crate) const NFTA_LOOKUP_SET_ID: u16 = 4;
 pub(crate) const NFTA_LOOKUP_FLAGS: u16 = 5;
 
 // enum nft_dynset_ops
@@ -285,10 +289,11 @@ pub(crate) const NFTA_RT_KEY: u16 = 2;
 pub(crate) const NFT_CT_STATE: u32 = 0;
 pub(crate) const NFT_CT_DIRECTION: u32 = 1;
 pub(crate) const NFT_CT_STATUS: u32 = 2;
-pub(crate) const NFT_CT_MARK: u32 = 3;
 pub(crate) const NFT_CT_PROTOCOL: u32 = 10;
 pub(crate) const NFT_CT_PROTO_SRC: u32 = 11;
 pub(crate) const NFT_CT_PROTO_DST: u32 = 12;
+pub(crate) const NFT_CT_LABELS: u32 = 13;
+pub(crate) const NFT_CT_ZONE: u32 = 17;
 pub(crate) const NFT_CT_SRC_IP: u32 = 19;
 pub(crate) const NFT_CT_DST_IP: u32 = 20;
 pub(crate) const NFT_CT_SRC_IP6: u32 = 21;
@@ -452,6 +457,7 @@ pub(crate) const TYPE_ETHERADDR: u32 = 9;
 pub(crate) const TYPE_INET_PROTOCOL: u32 = 12;
 pub(crate) const TYPE_INET_SERVICE: u32 = 13;
 pub(crate) const TYPE_MARK: u32 = 19;
+pub(crate) const TYPE_CLASSID: u32 = 23;
 pub(crate) const TYPE_IFNAME: u32 = 41;
 
 // Bits per field in the type of a concatenation

@@ -77,12 +77,13 @@ impl TableWriter {
     }
 
     /// Takes ownership of tables that a previous agent left. This needs its own transaction, because the kernel does not
-    /// allow adding a base chain in the transaction that changes the owner (`nf_tables_addchain`). Errors are left to the
-    /// next transaction.
-    pub(super) fn adopt<'a>(&mut self, tables: impl IntoIterator<Item = (TableFamily, &'a str)>) {
+    /// allow adding a base chain in the transaction that changes the owner (`nf_tables_addchain`). Returns false if another
+    /// socket owns one of them. Other errors are left to the next transaction.
+    pub(super) fn adopt<'a>(&mut self, tables: impl IntoIterator<Item = (TableFamily, &'a str)>) -> bool {
         let mut batch = Batch::default();
         tables.into_iter().for_each(|(family, name)| batch.add_table(family, name, self.flags));
-        self.nft.commit(&batch).ok();
+        let refused = self.nft.commit(&batch).err().unwrap_or_default();
+        refused.iter().all(|(_, refused)| refused.errno != libc::EPERM)
     }
 
     pub(super) fn commit(&mut self, mut txn: Transaction) -> Result<(), Rejections> {
@@ -180,7 +181,10 @@ pub(super) fn is_table_conflict(errno: i32) -> bool {
 /// Converts the kernel's error for a table into a message for the user.
 pub(super) fn table_error(table: &str, refused: Refused) -> StepError {
     let text = match refused.errno {
-        libc::EPERM => format!("another process owns table {table}: is there a second agent?"),
+        libc::EPERM => format!(
+            "another process owns table {table}: is there a second agent? If systemd has kept the table for a stopped one, run: \
+             systemctl stop tartand; systemctl reset-failed tartand; systemctl clean --what=fdstore tartand"
+        ),
         libc::EBUSY => format!("another process is changing table {table} at the same time"),
         _ => format!("nftables: {}", refused.text),
     };

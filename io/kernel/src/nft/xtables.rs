@@ -17,12 +17,12 @@ const BY_DESTINATION: u8 = 1;
 const MAX_PORTS: usize = 15;
 
 /// The offset of `match_flags` in `xt_conntrack_mtinfo2` and 3. `invert_flags` and `state_mask` follow.
-const CONNTRACK_FLAGS: usize = 146;
+pub(super) const CONNTRACK_FLAGS: usize = 146;
 /// `XT_CONNTRACK_STATE`, and `XT_CONNTRACK_STATE_ALIAS`, which `-m state` adds.
-const BY_STATE: u16 = 1;
-const STATE_ALIAS: u16 = 1 << 13;
+pub(super) const BY_STATE: u16 = 1;
+pub(super) const STATE_ALIAS: u16 = 1 << 13;
 /// The virtual states `SNAT` and `DNAT`.
-const NAT_STATES: u16 = 0b11 << 6;
+pub(super) const NAT_STATES: u16 = 0b11 << 6;
 
 /// Returns the `struct xt_mark_mtinfo1` that matches pod traffic: mark, mask and invert flag, with padding.
 pub(super) fn pod_mark() -> Vec<u8> {

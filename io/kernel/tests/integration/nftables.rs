@@ -129,7 +129,7 @@ fn masquerading_and_isolation_match_snapshot() {
     for chain in ["way_out", "leave", "outer_in", "outer_out", "outer", "apart", "across", "node"] {
         text += &nft(&scratch, &["list", "chain", "inet", "tartan", chain]).1;
     }
-    for (family, chain) in [("inet", "seen"), ("bridge", "frames"), ("bridge", "unjudged")] {
+    for (family, chain) in [("inet", "seen_by_ip"), ("bridge", "frames"), ("bridge", "unjudged")] {
         text += &nft(&scratch, &["list", "chain", family, "tartan", chain]).1;
     }
     insta::assert_snapshot!(text);

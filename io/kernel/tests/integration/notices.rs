@@ -219,7 +219,7 @@ fn port_that_leaves_its_bridge_is_not_reported_as_deleted() {
 fn is_readable(kernel: &Kernel, milliseconds: u16) -> bool {
     let fds = kernel.event_fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN));
     let mut fds: Vec<PollFd<'_>> = fds.collect();
-    poll(&mut fds, PollTimeout::from(milliseconds)).unwrap() == 1
+    poll(&mut fds, PollTimeout::from(milliseconds)).unwrap() > 0
 }
 
 #[test]

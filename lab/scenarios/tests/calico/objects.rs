@@ -120,6 +120,8 @@ fn disabled_pools_only_end_masquerading() {
 #[test]
 fn packets_to_unused_service_addresses_do_not_loop() {
     let lab = up("--nodes 1 --pods 0 --family dual");
+    // Only a host that routes other traffic has such loops.
+    shell(&lab, "n1", "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
     put(
         &lab,
         "BGPConfiguration",

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::process::Command;
+use std::time::Duration;
 
-use tartan_model::Family;
-use tartan_scenarios::{Lab, Place, run_command};
+use serde_json::json;
+use tartan_model::{Cidr, Family};
+use tartan_scenarios::{Lab, Place, policies, run_command};
 
 use crate::harness::{REPLY_TIMEOUT, ask, netns, node, outside, pods, tcp_source, udp_source};
 
@@ -45,6 +47,10 @@ fn check_source_addresses(family: Family, attachment: &str) {
         }
     }
     routes_to_pods(&lab, &nodes);
+    assert_eq!(ask(&out, pods[0].2, Duration::from_millis(500)), None, "no port is published");
+    let mut network = lab.ask("n1", &["get", "clusternetwork", "default"])[0].take();
+    network["spec"]["masqueradeExempt"] = json!([Cidr::host(outside(family))]);
+    policies::apply(&lab, &network.to_string());
     for (pod, _, address) in &pods {
         assert_eq!(
             ask(&out, *address, REPLY_TIMEOUT),

@@ -106,7 +106,7 @@ fn checksums_are_right_without_offloads_and_with_gro() {
 #[test]
 fn one_end_alone_can_use_the_cache() {
     let bed = Testbed::new(CANAL);
-    bed.n2.set_rules("ip", "chain limited { type filter hook forward priority 0; limit rate 1/second; }");
+    bed.n2.set_rules("ip", "chain limited { type filter hook forward priority 0; meta length 1 drop; }");
     assert_eq!(bed.status(&bed.n2)["active"], false);
     bed.assert_carried_across(&[&bed.n1]);
     bed.set_offloads("off");

@@ -11,6 +11,7 @@ mod churn;
 mod conntrack;
 mod debian;
 mod differential;
+mod foreign_rules;
 mod forwarding;
 mod host;
 mod operation;

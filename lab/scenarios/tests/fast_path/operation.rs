@@ -76,54 +76,16 @@ fn packets_in_the_sleeve_count_as_misses() {
 }
 
 #[test]
-fn limits_of_other_programs_deactivate_the_cache() {
+fn rules_of_other_programs_are_noticed_without_a_request() {
     let bed = Testbed::new(CANAL);
-    let forward = |rule: &str| format!("chain c {{ type filter hook forward priority 0; {rule}; }}");
-    let inner = "chain inner { limit rate 5/second; }\n";
     let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM);
-    for (family, rules, expected) in [
-        (
-            "inet",
-            forward("limit rate over 100000/second drop"),
-            "chain c of table inet other has a rate limit",
-        ),
-        ("ip6", forward("quota over 1000 mbytes drop"), "has a quota"),
-        ("ip", format!("quota q {{ over 1000 mbytes }}\n{}", forward("quota name q drop")), "has a quota"),
-        ("ip", forward("meter m { ip saddr limit rate over 100000/second } drop"), "has a rate limit"),
-        ("inet", format!("{inner}{}", forward("jump inner")), "chain inner"),
-        ("inet", format!("{inner}{}", forward("meta l4proto vmap { udp : jump inner }")), "chain inner"),
-        ("ip", forward("ct bytes > 10000000 drop"), "bytes or packets"),
-        ("ip", forward("ct original packets > 10000 drop"), "bytes or packets"),
-        ("inet", forward("numgen random mod 100 > 98 counter"), "samples packets"),
-        // These limits do not apply to forwarded packets.
-        ("inet", format!("{inner}{}", forward("ct state vmap { established : accept }")), ""),
-        (
-            "inet",
-            "chain c { type filter hook input priority 0; tcp dport 22 limit rate 5/second; }".into(),
-            "",
-        ),
-    ] {
-        bed.n1.set_rules(family, &rules);
-        let reason = reason(&bed);
-        assert!(reason.contains(expected) && reason.is_empty() == expected.is_empty(), "{rules}: {reason}");
-        pair.warm_up();
-        bed.n1.run(&format!("nft delete table {family} other"));
-    }
-    for rule in [
-        "-m recent --update --seconds 1 --hitcount 10",
-        "-m connbytes --connbytes 10000 --connbytes-dir both --connbytes-mode bytes",
-        "-m statistic --mode nth --every 10 --packet 0",
-    ] {
-        bed.n1.run(&format!("iptables-nft -A FORWARD -p udp {rule} -j DROP"));
-        assert!(reason(&bed).contains("chain FORWARD of table ip filter"), "{rule}: {}", reason(&bed));
-        bed.n1.run("iptables-nft -F FORWARD");
-    }
-    // The agent must notice that a rate limit is added or removed, even if no status request prompts it.
     let is_attached = || bed.n1.run("tc filter show dev eth0 ingress").contains("tartan_uplink");
-    bed.n1.run("iptables-nft -A FORWARD -m limit --limit 5/second");
-    wait_until("the cache is removed", TIMEOUT, || !is_attached());
-    bed.n1.run("iptables-nft -F FORWARD");
-    wait_until("the cache is back", TIMEOUT, is_attached);
+    for tables in ["iptables-nft", "iptables-legacy"] {
+        bed.n1.run(&format!("{tables} -A FORWARD -m length --length 1 -j DROP"));
+        wait_until("the cache is removed", TIMEOUT, || !is_attached());
+        bed.n1.run(&format!("{tables} -F FORWARD"));
+        wait_until("the cache is back", TIMEOUT, is_attached);
+    }
     bed.assert_cached(&pair, &[&bed.n1]);
 }
 
@@ -165,7 +127,7 @@ fn links_of_earlier_releases_get_the_cache() {
 }
 
 #[test]
-fn with_nftables_guards_a_chained_plugin_can_add_its_qdisc() {
+fn a_pods_link_has_its_qdisc_before_the_pod_starts_and_can_get_other_filters() {
     let bed = Testbed::new(CANAL);
     bed.lab.configure("n1", "guards = \"nftables\"");
     bed.lab.wait_until_healthy(&["n1"]);
@@ -173,9 +135,8 @@ fn with_nftables_guards_a_chained_plugin_can_add_its_qdisc() {
     let result = container.call_with("ADD", &[]).ok().json();
     let mut names = result["interfaces"].as_array().unwrap().iter().filter_map(|it| it["name"].as_str());
     let link = names.find(|name| name.starts_with("tt")).unwrap();
-    bed.n1.run(&format!(
-        "tc qdisc add dev {link} ingress; tc filter add dev {link} ingress bpf bytecode '1,6 0 0 0'"
-    ));
+    assert!(bed.n1.run(&format!("tc qdisc show dev {link}")).contains("clsact"));
+    bed.n1.run(&format!("tc filter add dev {link} ingress bpf bytecode '1,6 0 0 0'"));
     let log = || std::fs::read_to_string(bed.lab.file("n1", "tartand.log")).unwrap();
     wait_until("the link is skipped", TIMEOUT, || {
         log().contains(&format!("{link} does not use the fast path"))

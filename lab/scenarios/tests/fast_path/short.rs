@@ -207,6 +207,7 @@ fn rules_against_the_tunnel_stop_short_connections() {
         }
         assert!(!is_answered(), "{chain}");
         node.run(&format!("iptables-legacy -F {chain}"));
+        bed.status(node);
     }
 }
 

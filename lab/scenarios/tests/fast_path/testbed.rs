@@ -65,7 +65,7 @@ impl Testbed {
         [&self.n1, &self.n2]
     }
 
-    /// Waits until the cache's programs are attached to the pods' links. With nftables guards, they are attached after a delay.
+    /// Waits until the cache's programs are attached to the pods' links.
     pub(crate) fn wait_for_pod_links(&self) {
         for (node, pod) in
             [(&self.n1, &self.a), (&self.n1, &self.b), (&self.n2, &self.c), (&self.n2, &self.d)]

@@ -8,6 +8,7 @@
 )]
 
 mod conventions;
+mod exposure;
 mod firewall;
 mod forwarding;
 mod identity;
@@ -19,6 +20,7 @@ mod passing;
 mod routes;
 mod saved_ruleset;
 mod uplink;
+mod vpn;
 
 use std::time::Duration;
 

@@ -63,8 +63,8 @@ fn five_nodes_are_one_segment_in_time() {
 }
 
 #[test]
-fn external_hosts_reach_all_pods_through_one_node() {
-    let lab = mesh(2, &["--pods", "1"]);
+fn exempt_hosts_reach_all_pods_through_one_node() {
+    let lab = mesh(2, &["--pods", "1", "--set", "masqueradeExempt=[192.0.2.2/32]"]);
     assert!(lab.full_within(WAIT_TIMEOUT).is_some(), "all pods reach each other");
     let node = Place::node(&lab, "n1").address.to_string();
     for pod in ["default/p1", "default/p2"] {

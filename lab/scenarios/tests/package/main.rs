@@ -252,14 +252,35 @@ fn the_agent_of_a_container_outlives_the_package() {
 /// Includes an upgrade from the package of the previous release.
 #[test]
 fn the_service_works_under_systemd() {
+    run_under_systemd(Release::Bookworm, &STEPS);
+}
+
+#[test]
+fn policies_survive_a_firewall_reload_while_the_service_is_stopped() {
+    run_under_systemd(Release::Trixie, &[("reload_firewall", Duration::from_secs(400))]);
+}
+
+#[test]
+fn removal_spares_a_kubernetes_node_whose_agent_is_down() {
+    let Some(cache) = cache() else { return };
+    let (_lock, package) = (lock(), pack(&programs()));
+    FreshMachine::start(&cache, Release::Bookworm, "n1", package.path()).run(
+        "dpkg -i /root/tartan.deb; mkdir -p /var/lib/tartan; touch /var/lib/tartan/kubernetes /var/lib/tartan/node.json
+         ip link add tartan0 type bridge; ip link set tartan0 alias 'tartan network default'
+         dpkg --purge tartan
+         ip link show tartan0; test -e /var/lib/tartan/node.json",
+    );
+}
+
+fn run_under_systemd(release: Release, steps: &[(&str, Duration)]) {
     let Some(cache) = cache() else { return };
     let Some(old) = previous_release::programs() else { return };
     let package = pack(&programs());
     let place = tempfile::tempdir().unwrap();
     let disk = place.path().join("disk");
-    cache.copy_root(Release::Bookworm, &disk).unwrap();
+    cache.copy_root(release, &disk).unwrap();
     let guest = |limit| Guest {
-        release: Release::Bookworm,
+        release,
         folders: vec![package.path().into(), old.clone()],
         disk: Some(disk.clone()),
         card: None,
@@ -267,7 +288,7 @@ fn the_service_works_under_systemd() {
         own_time: false,
         limit,
     };
-    for (step, limit) in STEPS {
+    for &(step, limit) in steps {
         let (package, old) = (package.path().display().to_string(), old.display().to_string());
         let command = ["sh", "-euc", SYSTEMD, "sh", step, &package, &old].map(String::from);
         let code = guest(limit).run(&cache, &command).unwrap_or_else(|error| panic!("{step}: {error:#}"));

@@ -109,4 +109,34 @@ after_reboot() {
   test ! -e /var/lib/tartan -a ! -e /etc/tartan -a ! -e /run/tartan
 }
 
+# Needs Linux 6.9 and systemd 254.
+reload_firewall() {
+  has_policies() { nft list chain inet tartan-policy forward >/dev/null; }
+  uplink
+  dpkg -i "$1/tartan.deb"
+  printf 'apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\nspec: {preset: canal}\n' >/root/network.yaml
+  wait_for tartan apply -f /root/network.yaml
+  wait_for healthy
+  add web
+  systemctl reload tartand
+  wait_for is_running
+  wait_for healthy
+  systemctl stop tartand
+  nft flush ruleset
+  has_policies
+  step the tables have survived a flush
+  systemctl start tartand
+  wait_for healthy
+  add db
+  dpkg -i --force-downgrade "$2/tartan.deb"
+  wait_for healthy
+  add old
+  step the previous release has taken over
+  dpkg -i "$1/tartan.deb"
+  wait_for healthy
+  systemctl stop tartand
+  tartan uninstall --yes
+  gone sh -c 'nft list tables | grep tartan'
+}
+
 "$1" "$2" "$3"

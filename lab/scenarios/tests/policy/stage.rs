@@ -62,6 +62,9 @@ impl Stage {
             "policy=true",
             "--set",
             "egressToNode=allow",
+            // The outside host connects to pods directly.
+            "--set",
+            "masqueradeExempt=[192.0.2.2/32, '2001:db8:ffff::2/128']",
             "--set",
         ];
         let lab = Lab::up("t-policy", &[&args[..], &[&attachment]].concat());

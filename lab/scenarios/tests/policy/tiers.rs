@@ -49,7 +49,16 @@ fn an_example_of_tiers_has_the_same_effect_in_every_store() {
 
 /// Applies the example in a lab with this store, and returns the combined output of all checks.
 fn said(store: &str, objects: &[Object]) -> String {
-    let dual = ["--nodes", "2", "--pods", "0", "--family", "dual"];
+    let dual = [
+        "--nodes",
+        "2",
+        "--pods",
+        "0",
+        "--family",
+        "dual",
+        "--set",
+        "masqueradeExempt=[192.0.2.0/24, 203.0.113.0/24]",
+    ];
     let lab = Lab::up("t-tiers", &[&dual[..], &["--preset", "canal", "--store", store]].concat());
     let pods = objects.iter().filter(|object| object.kind() == ObjectKind::Pod);
     for (pod, node) in pods.clone().zip(NODES.iter().cycle()) {

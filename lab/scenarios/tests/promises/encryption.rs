@@ -47,7 +47,8 @@ fn forged_packets_from_the_underlay_are_dropped_and_counted() {
         let at_pod = server.arrivals().len();
         (at_pod, std::iter::from_fn(|| on_node.recv(&mut [0; 64]).ok()).count())
     };
-    wait_until("forgeries arrive while nothing is encrypted", TIMEOUT, || forged() == (5, 1));
+    // The pod's own addresses are closed to the underlay even without encryption.
+    wait_until("forgeries arrive while nothing is encrypted", TIMEOUT, || forged() == (1, 1));
     apply(&lab, "n1", &network_with(&lab, "encryption", "required".into()).unwrap()).ok();
     assert_eq!(forged(), (0, 0));
     wait_until("the forged packets are counted", TIMEOUT, || {

@@ -101,7 +101,7 @@ fn rules_that_do_not_apply_are_reported(hosts: &mut Hosts) {
     hosts.run("n1", "iptables -A DOCKER-USER -i eth0 -j DROP");
     hosts.wait_for(
         "n1",
-        "tartan explain 192.0.2.9 web:80 | tr -s ' \n' ' ' | grep 'rule 1 in chain DOCKER-USER'",
+        "tartan explain 192.0.2.9 192.0.2.1:9001 | tr -s ' \n' ' ' | grep 'rule 1 in chain DOCKER-USER'",
     );
     hosts.run("n1", "iptables -F DOCKER-USER");
 }

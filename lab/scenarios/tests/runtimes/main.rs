@@ -4,6 +4,7 @@
 //! `cargo xtask kernels` downloads the files that the virtual machines need. Without these files, the tests are skipped.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests panic on failure")]
 
+mod exposure;
 mod firewalls;
 mod fleet;
 mod gateway;

@@ -23,7 +23,7 @@ const FEATURES: [(KernelFeature, &str, &str, &str, Presets); 16] = [
         KernelFeature::Tables(TableFamily::Inet),
         "nftables",
         "filters, NAT and policy",
-        "NF_TABLES_INET NF_CONNTRACK_MARK NFT_CT NFT_NAT NFT_MASQ NFT_FIB_INET",
+        "NF_TABLES_INET NF_CONNTRACK_LABELS NF_CONNTRACK_ZONES NFT_CT NFT_NAT NFT_MASQ NFT_FIB_INET",
         ALL,
     ),
     (KernelFeature::Veth, "veth", "pod interfaces", "VETH", ALL),

@@ -26,7 +26,7 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// Maximum number of attempts to remove a directory that other processes are still writing to.
 const TRIES: usize = 10;
 /// Files in the agent's state directory, other than databases.
-const STATE: [&str; 32] = [
+const STATE: [&str; 34] = [
     "docker-networks.json",
     "docker-networks.json.new",
     "docker-resolvers",
@@ -40,6 +40,8 @@ const STATE: [&str; 32] = [
     "sysctls.json",
     "sysctls.json.new",
     "sysctls.new",
+    "kubernetes",
+    "needs-checksums",
     "busy-ports.json",
     "busy-ports.json.new",
     "api-servers",

@@ -77,6 +77,11 @@ pub(crate) struct AgentPaths {
 }
 
 impl AgentPaths {
+    /// Returns true if the configured store is Kubernetes, or if the last agent that used the state directory had that store.
+    pub(crate) fn is_kubernetes_node(&self) -> bool {
+        self.store == KUBERNETES || self.state.join(KUBERNETES).exists()
+    }
+
     /// Resolves each location from flags, the environment and the configuration file, in this order, as the agent does.
     ///
     /// This command has no flags for the etcd credentials, the metrics address, or the BPF and sysctl directories. A user who

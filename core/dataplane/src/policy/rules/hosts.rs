@@ -11,18 +11,19 @@ use tartan_model::{Family, IfName};
 
 use super::peers::identity_chain;
 use super::shared::{
-    DENY_OTHER, LOCAL_PODS, MARK_EPOCH, accept_current_epoch, address_set, client, is_by_packet, is_reply,
-    look_up, neighbor_discovery, server,
+    DENY_OTHER, LOCAL_PODS, MARK_EPOCH, PROTOCOLS_WITH_PORTS, accept_current_epoch, address_set, client,
+    has_ports, is_by_packet, is_reply, look_up, neighbor_discovery, server,
 };
 use crate::by_family;
 use crate::nftables::CtDirection::{Original, Reply};
 use crate::nftables::CtState::{Invalid, Untracked};
 use crate::nftables::KeyType::{self, Port, Prefix, Protocol};
+use crate::nftables::TCP;
 use crate::nftables::{
     ACCEPT, ByFamily, Chain, Data, Field, Hook, RETURN, Rule, Set, Statement, goto, is, is_family, jump,
 };
 use crate::policy::{Direction, HostBinding, Stage};
-use crate::reserved::mark::PRE_DNAT_ALLOWED;
+use crate::reserved::mark::ALLOWED_EARLY;
 use crate::reserved::priority::{
     HOST_POLICY_BEFORE_NAT, HOST_POLICY_FORWARD, HOST_POLICY_INPUT, HOST_POLICY_OUTPUT, HOST_POLICY_UNTRACKED,
 };
@@ -32,6 +33,10 @@ const REPLIES_IN: &str = "host_answers_in";
 const REPLIES_OUT: &str = "host_answers_out";
 /// Chain for connections that the node opens and whose destination is DNATed.
 const TRANSLATED: &str = "host_translated";
+// Chains for packets that bypass conntrack: those that the node receives, sends and forwards.
+const UNTRACKED_IN: &str = "host_stateless_in";
+const UNTRACKED_OUT: &str = "host_stateless_out";
+const UNTRACKED_FORWARD: &str = "host_stateless_forward";
 // Chains that evaluate a forwarded connection on its input link and on its output link.
 const INPUT_LINK: &str = "host_came_by";
 const OUTPUT_LINK: &str = "host_leaves_by";
@@ -150,9 +155,11 @@ pub fn link(row: &HostBinding) -> ([Set; 2], Chain) {
     let (point, name) = (EvaluationPoint { stage, direction }, row.interface.as_ref());
     let maps =
         Family::ALL.map(|f| address_set(point.address_map(name, f), f).with(Data::Verdict).intervals());
-    let mut rules = Vec::from_iter(
-        (stage == Stage::Local).then(|| vec![Statement::InState(&[Invalid]), goto(DENY_OTHER)]),
-    );
+    let mut rules = match stage {
+        Stage::Local => vec![vec![Statement::InState(&[Invalid, Untracked]), goto(DENY_OTHER)]],
+        Stage::Forwarded => vec![vec![Statement::InState(&[Untracked]), goto(DENY_OTHER)]],
+        Stage::BeforeDnat | Stage::Untracked => Vec::new(),
+    };
     for (family, map) in Family::ALL.into_iter().zip(&maps) {
         rules.push(look_up(direction == Direction::Egress, is_by_packet(stage), family, |own| {
             map.dispatch(own)
@@ -171,6 +178,8 @@ pub(super) fn chains(stages: &BTreeSet<Stage>) -> Vec<Chain> {
     let by_links = |point: EvaluationPoint| point.fields().iter().map(move |link| point.dispatch(*link));
     let of_stage = |stage: &Stage| match stage {
         Stage::Local => vec![
+            Chain::new(UNTRACKED_IN, stateless_local(Direction::Ingress, stages)),
+            Chain::new(UNTRACKED_OUT, stateless_local(Direction::Egress, stages)),
             Chain::new(REPLIES_IN, evaluate_link(LOCAL_OUT, Field::Iifname)),
             Chain::new(REPLIES_OUT, replies_out(has_pre_dnat)),
             Chain::new(
@@ -182,12 +191,13 @@ pub(super) fn chains(stages: &BTreeSet<Stage>) -> Vec<Chain> {
             Chain::filter("host_out_nat", Hook::Postrouting, HOST_POLICY_BEFORE_NAT, vec![translated()]),
         ],
         Stage::Forwarded => vec![
+            Chain::new(UNTRACKED_FORWARD, stateless_forwarded(stages)),
             Chain::new(INPUT_LINK, forwarded_link(Direction::Ingress)),
             Chain::new(OUTPUT_LINK, forwarded_link(Direction::Egress)),
             Chain::filter(entry(*stage), Hook::Forward, HOST_POLICY_FORWARD, forwarded(has_pre_dnat)),
         ],
         Stage::BeforeDnat => {
-            vec![Chain::filter(entry(*stage), Hook::Prerouting, HOST_POLICY_BEFORE_NAT, pre_dnat())]
+            vec![Chain::filter(entry(*stage), Hook::Prerouting, HOST_POLICY_BEFORE_NAT, pre_dnat(stages))]
         }
         Stage::Untracked => vec![
             Chain::filter(
@@ -202,11 +212,55 @@ pub(super) fn chains(stages: &BTreeSet<Stage>) -> Vec<Chain> {
     EvaluationPoint::of(stages).flat_map(by_links).chain(stages.iter().flat_map(of_stage)).collect()
 }
 
-/// Returns rules that accept traffic without evaluating host endpoint policies: loopback traffic, connections already
+/// Returns true if a stage is in use that allows packets by setting [`ALLOWED_EARLY`].
+pub(super) fn allows_early(stages: &BTreeSet<Stage>) -> bool {
+    stages.iter().copied().any(is_by_packet)
+}
+
+/// Returns the first rules for packets that bypass conntrack. Ordinary policies cannot be evaluated for them, so on the link
+/// of a host endpoint they pass only if an earlier stage has allowed them.
+fn stateless_exemptions(stages: &BTreeSet<Stage>) -> Vec<Rule> {
+    let mut rules = Vec::from(neighbor_discovery());
+    if allows_early(stages) {
+        rules.push(vec![Statement::Marked(ALLOWED_EARLY), ACCEPT]);
+    }
+    rules
+}
+
+fn stateless_local(direction: Direction, stages: &BTreeSet<Stage>) -> Vec<Rule> {
+    let is_incoming = direction == Direction::Ingress;
+    let mut rules =
+        packet_failsafe_rules(is_incoming, if is_incoming { Replies::Acknowledging } else { Replies::All });
+    rules.extend(stateless_exemptions(stages));
+    rules.extend(accept_local_pods(is_incoming));
+    let link = if is_incoming { Field::Iifname } else { Field::Oifname };
+    rules.push(vec![goto(EvaluationPoint { stage: Stage::Local, direction }.dispatch_name(link))]);
+    rules
+}
+
+fn stateless_forwarded(stages: &BTreeSet<Stage>) -> Vec<Rule> {
+    let mut rules = stateless_exemptions(stages);
+    for (direction, link) in [(Direction::Ingress, Field::Iifname), (Direction::Egress, Field::Oifname)] {
+        rules.push(vec![jump(EvaluationPoint { stage: Stage::Forwarded, direction }.dispatch_name(link))]);
+    }
+    rules
+}
+
+/// Returns rules that accept the packets from local pods if `is_incoming` is true, and otherwise those to them.
+fn accept_local_pods(is_incoming: bool) -> [Rule; 2] {
+    Family::ALL
+        .map(|f| [look_up(is_incoming, true, f, |peer| LOCAL_PODS[f].contains(peer)), vec![ACCEPT]].concat())
+}
+
+/// Returns the rules for traffic to which host endpoint policies do not apply: loopback traffic, connections already
 /// allowed in the current policy generation, untracked packets, and connections of local pods.
 fn exemptions(link: Field) -> Vec<Rule> {
-    let mut rules =
-        vec![accept_loopback(link), accept_current_epoch(), vec![Statement::InState(&[Untracked]), ACCEPT]];
+    let stateless = if link == Field::Iifname { UNTRACKED_IN } else { UNTRACKED_OUT };
+    let mut rules = vec![
+        accept_loopback(link),
+        accept_current_epoch(),
+        vec![Statement::InState(&[Untracked]), goto(stateless)],
+    ];
     rules.extend([if_local_pod(client, &ACCEPT), if_local_pod(server, &ACCEPT)].concat());
     rules
 }
@@ -226,7 +280,11 @@ fn failsafe_rules(direction: Direction) -> Vec<Rule> {
     let mut rules = Vec::new();
     for f in Family::ALL {
         let allow = |peer, port| {
-            vec![failsafe_set(direction, f).contains([peer, Field::CtProtocol, port]), goto(MARK_EPOCH)]
+            vec![
+                has_ports(),
+                failsafe_set(direction, f).contains([peer, Field::CtProtocol, port]),
+                goto(MARK_EPOCH),
+            ]
         };
         match direction {
             Direction::Ingress => rules.push(allow(client(f), Field::CtSourcePort(Reply))),
@@ -235,13 +293,28 @@ fn failsafe_rules(direction: Direction) -> Vec<Rule> {
                 allow(Field::CtDestination(Original, f), Field::CtDestinationPort(Original)),
             ]),
         }
+        // The rules for other protocols cover all ports, so any two bytes serve as the port.
+        let peer = if direction == Direction::Ingress { client(f) } else { server(f) };
+        rules.push(vec![
+            Statement::ProtocolNotIn(PROTOCOLS_WITH_PORTS.into()),
+            failsafe_set(direction, f).contains([peer, Field::CtProtocol, Field::DestinationPort]),
+            goto(MARK_EPOCH),
+        ]);
     }
     rules
 }
 
-/// Returns the failsafe rules for stages that match on packet headers. With `with_replies`, a packet whose source port
-/// is a failsafe port is accepted as a reply.
-fn packet_failsafe_rules(is_incoming: bool, with_replies: bool) -> Vec<Rule> {
+/// The packets from a failsafe port that count as replies without conntrack.
+#[derive(Clone, Copy)]
+enum Replies {
+    None,
+    All,
+    /// Only TCP segments with ACK, which cannot open a connection. Any client can choose a failsafe port as its source port.
+    Acknowledging,
+}
+
+/// Returns the failsafe rules that match on packet headers. nft 1.0.6 cannot load [`Field::Protocol`] in their key.
+fn packet_failsafe_rules(is_incoming: bool, accepted: Replies) -> Vec<Rule> {
     let (requests, replies, peer): (_, _, fn(Family) -> Field) = match is_incoming {
         true => (Direction::Ingress, Direction::Egress, Field::Source),
         false => (Direction::Egress, Direction::Ingress, Field::Destination),
@@ -249,10 +322,23 @@ fn packet_failsafe_rules(is_incoming: bool, with_replies: bool) -> Vec<Rule> {
     let mut rules = Vec::new();
     for f in Family::ALL {
         let allow = |direction, port| {
-            vec![is_family(f), failsafe_set(direction, f).contains([peer(f), Field::Protocol, port]), ACCEPT]
+            vec![
+                is_family(f),
+                failsafe_set(direction, f).contains([peer(f), Field::NextHeader(f), port]),
+                ACCEPT,
+            ]
         };
         rules.push(allow(requests, Field::DestinationPort));
-        rules.extend(with_replies.then(|| allow(replies, Field::SourcePort)));
+        let mut reply = allow(replies, Field::SourcePort);
+        match accepted {
+            Replies::None => continue,
+            Replies::Acknowledging => {
+                reply.pop();
+                reply.extend([is(Field::Protocol, TCP), Statement::HasAck, ACCEPT]);
+            }
+            Replies::All => {}
+        }
+        rules.push(reply);
     }
     rules
 }
@@ -302,9 +388,10 @@ fn replies_out(has_pre_dnat: bool) -> Vec<Rule> {
 /// Returns the rules that evaluate a forwarded connection on both its input and its output link. They do not mark the
 /// connection as allowed, because pod policies are evaluated afterwards.
 fn forwarded(has_pre_dnat: bool) -> Vec<Rule> {
-    let mut rules = vec![accept_current_epoch(), vec![Statement::InState(&[Untracked]), ACCEPT]];
+    let mut rules =
+        vec![accept_current_epoch(), vec![Statement::InState(&[Untracked]), goto(UNTRACKED_FORWARD)]];
     if has_pre_dnat {
-        rules.extend([Statement::Marked(PRE_DNAT_ALLOWED), is_reply()].map(|it| vec![it, goto(OUTPUT_LINK)]));
+        rules.extend([Statement::Marked(ALLOWED_EARLY), is_reply()].map(|it| vec![it, goto(OUTPUT_LINK)]));
     }
     rules.extend([vec![jump(INPUT_LINK)], vec![goto(OUTPUT_LINK)]]);
     rules
@@ -323,20 +410,26 @@ fn forwarded_link(direction: Direction) -> Vec<Rule> {
 
 /// Returns a rule that, if a pre-DNAT policy allowed the packet, clears the mark bit and accepts the connection.
 fn accept_if_pre_dnat_allowed() -> Rule {
-    vec![Statement::Marked(PRE_DNAT_ALLOWED), Statement::Unmark(PRE_DNAT_ALLOWED), goto(MARK_EPOCH)]
+    vec![Statement::Marked(ALLOWED_EARLY), Statement::Unmark(ALLOWED_EARLY), goto(MARK_EPOCH)]
 }
 
-fn pre_dnat() -> Vec<Rule> {
+fn pre_dnat(stages: &BTreeSet<Stage>) -> Vec<Rule> {
     let point = EvaluationPoint { stage: Stage::BeforeDnat, direction: Direction::Ingress };
-    let mut rules = vec![
-        accept_loopback(Field::Iifname),
+    let mut rules = vec![accept_loopback(Field::Iifname)];
+    if stages.contains(&Stage::Untracked) {
+        rules.push(vec![Statement::InState(&[Untracked]), Statement::Marked(ALLOWED_EARLY), ACCEPT]);
+    }
+    rules.extend([
+        // Another program may have set the bit, or restored it from a connection.
+        vec![Statement::Unmark(ALLOWED_EARLY)],
         accept_current_epoch(),
-        vec![Statement::InState(&[Invalid, Untracked]), ACCEPT],
+        vec![Statement::InState(&[Invalid]), ACCEPT],
         vec![is_reply(), ACCEPT],
-    ];
+    ]);
+    rules.extend(neighbor_discovery());
     rules.extend(if_local_pod(client, &ACCEPT));
-    rules.extend(packet_failsafe_rules(true, false));
-    rules.extend([vec![jump(point.dispatch_name(Field::Iifname))], vec![Statement::Mark(PRE_DNAT_ALLOWED)]]);
+    rules.extend(packet_failsafe_rules(true, Replies::None));
+    rules.extend([vec![jump(point.dispatch_name(Field::Iifname))], vec![Statement::Mark(ALLOWED_EARLY)]]);
     rules
 }
 
@@ -345,13 +438,14 @@ fn pre_dnat() -> Vec<Rule> {
 fn untracked(direction: Direction) -> Vec<Rule> {
     let is_incoming = direction == Direction::Ingress;
     let link = if is_incoming { Field::Iifname } else { Field::Oifname };
-    let mut rules = vec![accept_loopback(link)];
+    let mut rules = vec![accept_loopback(link), vec![Statement::Unmark(ALLOWED_EARLY)]];
     rules.extend(neighbor_discovery());
-    rules.extend(Family::ALL.map(|f| {
-        [look_up(is_incoming, true, f, |peer| LOCAL_PODS[f].contains(peer)), vec![ACCEPT]].concat()
-    }));
-    rules.extend(packet_failsafe_rules(is_incoming, true));
+    rules.extend(accept_local_pods(is_incoming));
+    rules.extend(packet_failsafe_rules(is_incoming, Replies::All));
     let point = EvaluationPoint { stage: Stage::Untracked, direction };
-    rules.extend([vec![jump(point.dispatch_name(link))], vec![Statement::Notrack]]);
+    rules.extend([
+        vec![jump(point.dispatch_name(link))],
+        vec![Statement::Notrack, Statement::Mark(ALLOWED_EARLY)],
+    ]);
     rules
 }

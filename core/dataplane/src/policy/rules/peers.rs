@@ -4,15 +4,17 @@
 //! peer set's chain maps the peer's address to a verdict, using its individual members, its address ranges, or tiers of
 //! rules that refer to shared address sets.
 
+use std::collections::BTreeSet;
+
 use tartan_model::Family;
 
 pub use super::shared::is_by_packet;
-use super::shared::{address_set, look_up, rate_limited_log, verdict_of};
+use super::shared::{PROTOCOLS_WITH_PORTS, address_set, look_up, rate_limited_log, verdict_of};
 use super::strays;
 use crate::lookups::learned;
 use crate::nftables::CtDirection::{Original, Reply};
 use crate::nftables::KeyType::{self, Port, Protocol};
-use crate::nftables::{Chain, CtState, Data, Field, RETURN, Rule, Set, Statement, goto, jump};
+use crate::nftables::{Chain, CtState, Data, Field, RETURN, Rule, Set, Statement, goto, is_family, jump};
 use crate::policy::{
     AddressSetId, Direction, Identity, IdentityId, PeerLookup, PeerSet, PeerSetId, PeerTier, PortClass,
     Stage, StageVerdict,
@@ -83,11 +85,10 @@ impl PortMap {
 
     /// Returns the map's lookup key. In the packet, the ICMP type and code are at the offset of the source port.
     /// Conntrack stores them as the original destination port (`struct nf_conntrack_tuple`).
-    fn key(self, by_packet: bool) -> Vec<Field> {
-        let [protocol, server, client, icmp] = match by_packet {
-            true => [Field::Protocol, Field::DestinationPort, Field::SourcePort, Field::SourcePort],
+    fn key(self, protocol: Field) -> Vec<Field> {
+        let [server, client, icmp] = match protocol != Field::CtProtocol {
+            true => [Field::DestinationPort, Field::SourcePort, Field::SourcePort],
             false => [
-                Field::CtProtocol,
                 Field::CtSourcePort(Reply),
                 Field::CtSourcePort(Original),
                 Field::CtDestinationPort(Original),
@@ -188,7 +189,7 @@ pub fn peer_set(row: &PeerSet) -> PeerSetObjects {
         rules.push(is_first.into_iter().chain(rate_limited_log(direction, false)).collect());
     }
     if has_receivers(by_packet, direction) {
-        rules.extend(strays::by_receiver(&members_of(StageVerdict::Allow, Family::Ipv4)));
+        rules.extend(strays::by_receiver(id));
     }
     // Check single addresses first, because their verdict overrides that of a range that contains them.
     for verdict in member_verdicts(by_packet).iter().copied() {
@@ -268,14 +269,36 @@ fn tier_rules(
 }
 
 /// Returns the chain for pods with the same policies. It picks the peer address check by port, with a default.
-pub fn identity(row: &Identity, maps: &[PortMap]) -> Chain {
+pub fn identity(row: &Identity) -> Chain {
     let mut rules = Vec::from_iter(row.is_remote.then(strays::skip_unicast));
-    for map in maps {
-        rules.push(vec![
-            map.set(row.id).dispatch(map.key(is_by_packet(row.stage))),
-            Statement::Comment(row.about.clone()),
-        ]);
+    let maps = PortMap::of(row);
+    for map in &maps {
+        let classes = row.ports.iter().filter(|class| PortMap::for_class(&maps, class) == *map);
+        let mut protocols: BTreeSet<u8> = classes.map(|class| class.protocol).collect();
+        if protocols.is_empty() {
+            continue;
+        }
+        let dispatch = |protocol: Field| map.set(row.id).dispatch(map.key(protocol));
+        if is_by_packet(row.stage) {
+            // nft 1.0.6 cannot load `Field::Protocol` in the key of an interval map. After a test for equality, it would
+            // list the ports under other names.
+            rules.push(vec![is_family(Family::Ipv4), dispatch(Field::NextHeader(Family::Ipv4))]);
+            for protocol in protocols {
+                let is_protocol = Statement::Between(Field::Protocol, protocol, protocol);
+                rules.push(vec![
+                    is_family(Family::Ipv6),
+                    is_protocol,
+                    dispatch(Field::Ipv6Protocol(protocol)),
+                ]);
+            }
+        } else {
+            protocols.extend(PROTOCOLS_WITH_PORTS);
+            rules.push(vec![
+                Statement::ProtocolIn(protocols.into_iter().collect()),
+                dispatch(Field::CtProtocol),
+            ]);
+        }
     }
-    rules.push(vec![goto(peer_set_chain(row.otherwise, 0))]);
+    rules.push(vec![goto(peer_set_chain(row.otherwise, 0)), Statement::Comment(row.about.clone())]);
     Chain::new(identity_chain(row.stage, row.direction, row.id), rules)
 }

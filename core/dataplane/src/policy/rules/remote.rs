@@ -4,10 +4,10 @@
 //! register would be cheaper, but `nft` aborts when it lists such a rule. The chain that is running records the
 //! original priority, so only the values up to [`MAX_KEPT_PRIORITY`] are restored.
 
-use tartan_model::{Family, PortBlock};
+use tartan_model::Family;
 
 use super::peers::ICMP_PROTOCOLS;
-use super::shared::{LOCAL_PODS, client, deny_chain, server};
+use super::shared::{LOCAL_PODS, client, deny_chain, has_ports, server};
 use crate::by_family;
 use crate::nftables::CtDirection::{Original, Reply};
 use crate::nftables::KeyType::{self, Address, Port, Protocol};
@@ -19,17 +19,21 @@ use crate::policy::Direction;
 /// The highest priority that routing assigns (`rt_tos2priority`), and that a socket may set without privileges.
 const MAX_KEPT_PRIORITY: u32 = 6;
 
-/// The type of an identity's or a peer set's number. `nft` prints it in hexadecimal.
-const NUMBER: KeyType = KeyType::Mark;
+/// The type of an identity's or a peer set's number.
+const NUMBER: KeyType = KeyType::Priority;
 const TO_NUMBER: Data = Data::Values(&[NUMBER]);
 
 /// Maps the address of a remote pod to its identity.
 pub static PODS: ByFamily =
     by_family!("remote_pods", |name, F| Set::new(name, &[Address(F)]).with(TO_NUMBER));
-/// Maps an identity, the [`masks`] of two port blocks, the protocol, and the first server and client port to a peer set.
-pub static PORTS: Set = Set::new("remote_ports", &[NUMBER, NUMBER, Protocol, Port, Port]).with(TO_NUMBER);
-/// The identities that have conditions on client ports.
-pub static WITH_CLIENT_PORTS: Set = Set::new("remote_with_client_ports", &[NUMBER]);
+/// Maps an identity, a protocol and a server port to a peer set.
+pub static PORTS: Set = Set::new("remote_ports", &[NUMBER, Protocol, Port]).with(TO_NUMBER);
+/// Maps an identity and a whole protocol to a peer set.
+pub static PROTOCOLS: Set = Set::new("remote_protocols", &[NUMBER, Protocol]).with(TO_NUMBER);
+/// Maps an identity, a protocol, and ranges of server and client ports to a peer set. The kernel copies an interval map on each
+/// change, so this one holds only what the other two cannot.
+pub static RANGES: Set =
+    Set::new("remote_ranges", &[NUMBER, Protocol, Port, Port]).with(TO_NUMBER).intervals();
 /// Maps each identity to the peer set for all other ports.
 pub static IDENTITIES: Set = Set::new("remote_identities", &[NUMBER]).with(TO_NUMBER);
 /// All peer sets. No rule reads this set. It records those peer sets that have no other element.
@@ -41,24 +45,18 @@ pub static ALLOWED: ByFamily = by_family!("remote_allow", |name, F| Set::new(nam
 /// The entries of the peer sets that deny a local pod.
 pub static DENIED: ByFamily = by_family!("remote_deny", |name, F| Set::new(name, &[NUMBER, Address(F)]));
 
-/// The first chain. It is empty in an idle table.
-pub const ENTRY: &str = "remote";
+/// The first chain.
+const ENTRY: &str = "remote";
 // Chains that look up the peer set for an identity and a port, and store its number in the packet's priority.
 const BY_PORT: &str = "remote_by_port";
 const BY_ICMP_TYPE: &str = "remote_by_icmp_type";
-const BY_CLIENT_PORT: &str = "remote_by_client_port";
 /// Chain that gives the peer set's verdict.
 const BY_CLIENT: &str = "remote_by_client";
 const CURRENT: [Field; 1] = [Field::Priority];
 
-/// Returns the second field of a key in [`PORTS`].
-pub const fn masks(server: u16, client: u16) -> u32 {
-    (server as u32) << 16 | client as u32
-}
-
 pub(super) fn sets() -> impl Iterator<Item = &'static Set> {
     let by_family = [&PODS, &OPEN, &ALLOWED, &DENIED].into_iter().flat_map(|sets| &sets.0);
-    [&PORTS, &WITH_CLIENT_PORTS, &IDENTITIES, &PEER_SETS].into_iter().chain(by_family)
+    [&PORTS, &PROTOCOLS, &RANGES, &IDENTITIES, &PEER_SETS].into_iter().chain(by_family)
 }
 
 /// Returns the rule that applies the server's ingress policies, if the server is a remote pod and the client is local.
@@ -66,7 +64,7 @@ pub(super) fn entry() -> Rule {
     vec![jump(ENTRY)]
 }
 
-pub(super) fn chains(is_idle: bool) -> Vec<Chain> {
+pub(super) fn chains() -> Vec<Chain> {
     let lookup = |priority: u32| format!("remote_priority_{priority}");
     let mut entry: Vec<Rule> = Family::ALL.map(|f| vec![LOCAL_PODS[f].lacks([client(f)]), RETURN]).into();
     let mut all = Vec::new();
@@ -82,47 +80,30 @@ pub(super) fn chains(is_idle: bool) -> Vec<Chain> {
     all.extend([
         Chain::new(ENTRY, entry),
         Chain::new(BY_PORT, by_port()),
-        Chain::new(BY_ICMP_TYPE, by_icmp_type()),
-        Chain::new(BY_CLIENT_PORT, by_client_port()),
+        // Conntrack stores the ICMP type and code as the original destination port (`struct nf_conntrack_tuple`).
+        Chain::new(BY_ICMP_TYPE, find_peer_set(Field::CtDestinationPort(Original)).into()),
         Chain::new(BY_CLIENT, by_client()),
     ]);
-    if is_idle {
-        all.iter_mut().for_each(|chain| chain.rules.clear());
-    }
     all
 }
 
 fn by_port() -> Vec<Rule> {
     let mut rules: Vec<Rule> =
         ICMP_PROTOCOLS.map(|protocol| vec![is(Field::CtProtocol, vec![protocol]), goto(BY_ICMP_TYPE)]).into();
-    rules.extend(PortBlock::MASKS.map(|mask| find_block(Field::CtSourcePortBits(Reply, mask), mask, 0)));
-    rules.push(vec![WITH_CLIENT_PORTS.contains(CURRENT), goto(BY_CLIENT_PORT)]);
-    rules.extend(other_ports());
+    rules.extend(find_peer_set(Field::CtSourcePort(Reply)));
     rules
 }
 
-/// Conntrack stores the ICMP type and code as the original destination port (`struct nf_conntrack_tuple`).
-fn by_icmp_type() -> Vec<Rule> {
-    let find = |mask| find_block(Field::CtDestinationPortBits(Original, mask), mask, 0);
-    PortBlock::MASKS.map(find).into_iter().chain(other_ports()).collect()
-}
-
-fn by_client_port() -> Vec<Rule> {
-    let client_masks = PortBlock::MASKS.into_iter().filter(|mask| *mask != 0);
-    let find =
-        |client| PortBlock::MASKS.map(|mask| find_block(Field::CtSourcePortBits(Reply, mask), mask, client));
-    client_masks.flat_map(find).chain(other_ports()).collect()
-}
-
-fn find_block(server: Field, server_mask: u16, client_mask: u16) -> Rule {
-    let masks = Field::Constant(masks(server_mask, client_mask));
-    let client = Field::CtSourcePortBits(Original, client_mask);
-    vec![set_number(&PORTS, vec![Field::Priority, masks, Field::CtProtocol, server, client]), RETURN]
-}
-
-/// Returns the rules that select the identity's default peer set. A missing identity denies everything.
-fn other_ports() -> [Rule; 2] {
-    [vec![set_number(&IDENTITIES, CURRENT.into()), RETURN], vec![deny()]]
+/// Returns the rules that select the peer set for the server port in this field. A missing identity denies everything.
+fn find_peer_set(port: Field) -> [Rule; 5] {
+    let range = vec![Field::OrderedPriority, Field::CtProtocol, port, Field::CtSourcePort(Original)];
+    [
+        vec![has_ports(), set_number(&PORTS, vec![Field::Priority, Field::CtProtocol, port]), RETURN],
+        vec![has_ports(), set_number(&RANGES, range), RETURN],
+        vec![set_number(&PROTOCOLS, vec![Field::Priority, Field::CtProtocol]), RETURN],
+        vec![set_number(&IDENTITIES, CURRENT.into()), RETURN],
+        vec![deny()],
+    ]
 }
 
 fn by_client() -> Vec<Rule> {

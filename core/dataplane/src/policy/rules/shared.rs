@@ -8,15 +8,17 @@ use crate::nftables::{
     ACCEPT, ByFamily, CtDirection, Data, Field, ICMPV6, Rule, Set, Statement, Verdict, is, is_family,
 };
 use crate::policy::{Direction, Stage, StageVerdict};
-use crate::reserved::mark;
 
 /// The nfnetlink_log group to which denied and logged packets are sent.
 pub const LOG_GROUP: u16 = 8472;
 /// Rate limit of each logging rule.
 const MAX_LOGGED_PER_SECOND: u32 = 100;
 
-/// The current policy generation, as a conntrack mark. Two must fit: the new one is added before the old one goes.
-pub static EPOCH_SET: Set = Set::new("now", &[KeyType::Mark]).limited_to(2);
+/// The protocols for which conntrack records ports, or an ICMP type: ICMP, TCP, UDP, DCCP, ICMPv6, SCTP and UDP-Lite.
+pub const PROTOCOLS_WITH_PORTS: [u8; 7] = [1, 6, 17, 33, 58, 132, 136];
+
+/// The current policy generation, as conntrack labels. Two must fit: the new one is added before the old one goes.
+pub static EPOCH_SET: Set = Set::new("now", &[KeyType::Labels]).listed_as(&[Field::CtLabels]).limited_to(2);
 /// The addresses of all local pods.
 pub static LOCAL_PODS: ByFamily = by_family!("here", |name, F| Set::new(name, &[Address(F)]));
 /// The local pods that are isolated, which means that a policy applies to them.
@@ -26,7 +28,7 @@ pub static TO_NODE_PODS: ByFamily = by_family!("to_node", |name, F| Set::new(nam
 /// Each isolated pod's address paired with itself, so that a pod can always connect to itself.
 pub static HAIRPIN: ByFamily = by_family!("itself", |name, F| Set::new(name, &[Address(F); 2]));
 
-/// Chain that writes the current policy generation into the conntrack mark. The packet is then accepted.
+/// Chain that writes the current policy generation into the conntrack labels. The packet is then accepted.
 pub(super) const MARK_EPOCH: &str = "judged";
 /// Chain for packets that conntrack does not associate with a connection (invalid or untracked).
 pub(super) const NO_CONNECTION: &str = "odd";
@@ -97,6 +99,11 @@ pub(super) fn server(family: Family) -> Field {
     Field::CtSource(CtDirection::Reply, family)
 }
 
+/// Returns the statement that must precede a lookup of a connection's ports, because nft 1.0.6 cannot load the rule otherwise.
+pub(super) fn has_ports() -> Statement {
+    Statement::ProtocolIn(PROTOCOLS_WITH_PORTS.into())
+}
+
 pub(super) fn is_reply() -> Statement {
     Statement::InDirection(CtDirection::Reply)
 }
@@ -128,7 +135,7 @@ pub(super) fn by_identity(direction: Direction, family: Family) -> Statement {
 
 /// Returns the rule that accepts connections already allowed in the current generation of the policies.
 pub(super) fn accept_current_epoch() -> Rule {
-    vec![EPOCH_SET.contains([Field::CtMark(mark::EPOCH)]), ACCEPT]
+    vec![EPOCH_SET.contains([Field::CtLabels]), ACCEPT]
 }
 
 /// Returns rules that accept ICMPv6 Neighbor Discovery and Multicast Listener Discovery (MLD), which IPv6 needs to

@@ -9,20 +9,27 @@ use tartan_model::Family::{self, Ipv4};
 use tartan_model::Mac;
 
 use super::shared::{
-    DENY_OTHER, ISOLATED, LOCAL_PODS, NO_CONNECTION, by_identity, client, deny_chain, identity_map, is_reply,
+    DENY_OTHER, LOCAL_PODS, NO_CONNECTION, by_identity, client, deny_chain, identity_map, is_reply,
     neighbor_discovery,
 };
 use crate::TUNNEL_TAG;
 use crate::nftables::CtState::{Invalid, Related, Untracked};
 use crate::nftables::{
-    ACCEPT, Chain, CtDirection, Field, IGMP, KeyType, RETURN, Rule, Set, Statement, goto, is, is_family,
-    is_not,
+    ACCEPT, Chain, CtDirection, Data, Field, IGMP, KeyType, RETURN, Rule, Set, Statement, goto, halves, is,
+    is_family, is_not,
 };
-use crate::policy::Direction;
+use crate::policy::{Direction, PeerSetId};
 use crate::reserved::mark::STRAY;
 
 /// The MAC addresses of the bridged pods whose policies are in this table.
 pub static STATIONS: Set = Set::new("stations", &[KeyType::Mac]).listed_as(&[Field::EtherSource]);
+// `nft` loads a lookup of the packet's priority only in a set of that type. So these sets repeat the tags among the IPv4
+// addresses of the local pods, the isolated pods, the ingress bindings, and the allowed members of each peer set.
+pub static LOCAL_TAGS: Set = Set::new("here_tags", &[KeyType::Priority]);
+pub static ISOLATED_TAGS: Set = Set::new("own_tags", &[KeyType::Priority]);
+pub static INGRESS_TAGS: Set = Set::new("ingress_tags", &[KeyType::Priority]).with(Data::Verdict);
+pub static ALLOWED_TAGS: Set = Set::new("allowed_tags", &[KeyType::Mark, KeyType::Mark, KeyType::Priority]);
+pub static TAG_SETS: [&Set; 4] = [&LOCAL_TAGS, &ISOLATED_TAGS, &INGRESS_TAGS, &ALLOWED_TAGS];
 /// Number of rules with which an egress chain handles frames that are not addressed to their receiver.
 pub const BY_RECEIVER: usize = 2;
 
@@ -37,8 +44,8 @@ pub(super) fn entry() -> Rule {
     vec![Statement::Marked(STRAY), goto(ENTRY)]
 }
 
-pub(super) fn chains(is_idle: bool) -> [Chain; 2] {
-    let mut untracked = vec![vec![goto(NO_CONNECTION)]];
+pub(super) fn chains() -> [Chain; 2] {
+    let untracked = vec![vec![ISOLATED_TAGS.contains(TAG), goto(DENY_OTHER)], vec![goto(NO_CONNECTION)]];
     let mut rules = Vec::from(neighbor_discovery());
     rules.extend([
         group_membership(),
@@ -54,14 +61,11 @@ pub(super) fn chains(is_idle: bool) -> [Chain; 2] {
         // egress policies would be applied.
         vec![Statement::InState(&[Invalid, Related]), goto(DENY_OTHER)],
         vec![is_reply(), goto(DENY_OTHER)],
+        vec![is(Field::Priority, TUNNEL_TAG.octets().to_vec()), ACCEPT],
+        vec![LOCAL_TAGS.lacks(TAG), goto(DENY_OTHER)],
     ]);
-    if !is_idle {
-        untracked.insert(0, vec![ISOLATED[Ipv4].contains(TAG), goto(DENY_OTHER)]);
-        rules.push(vec![is(Field::Priority, TUNNEL_TAG.octets().to_vec()), ACCEPT]);
-        rules.push(vec![LOCAL_PODS[Ipv4].lacks(TAG), goto(DENY_OTHER)]);
-        rules.extend(Family::ALL.map(|family| vec![by_identity(Direction::Egress, family)]));
-        rules.push(vec![identity_map(Direction::Ingress, Ipv4).dispatch(TAG)]);
-    }
+    rules.extend(Family::ALL.map(|family| vec![by_identity(Direction::Egress, family)]));
+    rules.push(vec![INGRESS_TAGS.dispatch(TAG)]);
     [Chain::new(UNTRACKED_CHAIN, untracked), Chain::new(ENTRY, rules)]
 }
 
@@ -71,10 +75,11 @@ pub(super) fn group_membership() -> Rule {
 }
 
 /// Returns the egress rules for frames not addressed to their receiver. The peer is the receiving pod, and the frame is
-/// denied unless that pod's tag is in the IPv4 set `allowed`.
-pub(super) fn by_receiver(allowed: &Set) -> [Rule; BY_RECEIVER] {
+/// denied unless that pod's tag is an allowed member of the peer set.
+pub(super) fn by_receiver(peers: PeerSetId) -> [Rule; BY_RECEIVER] {
+    let [first, second] = halves(peers.0).map(Field::Constant);
     [
-        vec![Statement::Marked(STRAY), allowed.contains(TAG), RETURN],
+        vec![Statement::Marked(STRAY), ALLOWED_TAGS.contains([first, second, Field::Priority]), RETURN],
         vec![Statement::Marked(STRAY), goto(deny_chain(Direction::Egress))],
     ]
 }
@@ -103,17 +108,4 @@ pub(super) fn through_pod(f: Family) -> Rule {
         LOCAL_PODS[f].contains([Field::NextHop(f)]),
         identity_map(Direction::Ingress, f).dispatch([Field::NextHop(f)]),
     ]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A node that is cut off from the store may have missed the cluster's first policy.
-    #[test]
-    fn frames_of_unknown_pods_are_dropped_even_without_policies() {
-        let [_, entry] = chains(true);
-        let guard = [STATIONS.lacks([Field::EtherSource]), goto(DENY_OTHER)];
-        assert!(entry.rules.iter().any(|rule| rule.ends_with(&guard)));
-    }
 }

@@ -7,6 +7,7 @@ use tartan_policy::explain::Flow;
 use super::path::{self, PathReport};
 use super::routing::RoutingState;
 use super::trace::{Finding, Trace};
+use crate::networks::egress;
 use crate::query::evaluation::Attempt;
 use crate::query::gateways::{Departure, departure};
 use crate::query::topology::Topology;
@@ -53,6 +54,25 @@ fn group_address(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Opti
 
 fn isolate(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
     resolve::isolation_reason(world, trace.flow.client, trace.flow.server).map(Finding::Isolated)
+}
+
+/// Finds out whether an outside machine connects directly to a pod of a closed network.
+pub(super) fn unpublished(world: &World, trace: &Trace) -> Option<Finding> {
+    let Flow { client, server, .. } = trace.flow;
+    let is_outside = |address| addresses::node_with_address(world, address).is_none();
+    if trace.pre_dnat.is_some()
+        || trace.isolation().is_some()
+        || !is_outside(client)
+        || !is_outside(server)
+        || addresses::network_containing(world, client).is_some()
+    {
+        return None;
+    }
+    let reason = format!(
+        "other machines reach this pod only at published ports and Services, regardless of policy; name such a port as the \
+         destination, or add {client} to the network's masqueradeExempt"
+    );
+    egress::egress_rules(world)?.is_closed(client, server).then_some(Finding::Isolated(reason))
 }
 
 fn evaluate_policies(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {

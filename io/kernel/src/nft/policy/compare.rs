@@ -2,7 +2,7 @@
 
 use tartan_dataplane::nftables::{Chain, Rule, Set};
 
-use super::super::encode::{encode_chain, encode_rule, encode_set};
+use super::super::encode::{ANONYMOUS_SET, encode_chain, encode_rule, encode_set};
 use super::super::uapi::*;
 use super::ID;
 use crate::wire::{self, Attributes};
@@ -30,7 +30,7 @@ pub(super) fn chain_matches(chain: &Chain, body: &[u8], rules: &[Vec<u8>]) -> bo
 }
 
 fn rule_matches(rule: &Rule, body: &[u8]) -> bool {
-    let wanted = encode_rule(Attributes::default(), rule);
+    let wanted = encode_rule(Attributes::default(), rule, 0);
     let [ours, found] = [wanted.as_bytes(), body].map(|body| {
         let list = wire::find(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
         wire::attributes(list).map(|(_, expression)| expression).collect::<Vec<_>>()
@@ -51,12 +51,23 @@ fn expression_matches(wanted: &[u8], found: &[u8]) -> bool {
     name == found_name
         && (name == "counter"
             || wire::attributes_with_nested_flag(wanted).all(|(kind, is_nested, wanted)| {
+                if name == "lookup" && kind == NFTA_LOOKUP_SET_ID {
+                    return true;
+                }
                 let Some(found) = wire::find(found, kind) else { return false };
                 if registers.contains(&kind) {
                     return register(wanted) == register(found);
                 }
+                if name == "lookup" && wire::text(wanted) == Some(ANONYMOUS_SET) {
+                    return wire::text(found).is_some_and(is_anonymous);
+                }
                 is_within(is_nested, wanted, found)
             }))
+}
+
+/// Returns true if a set belongs to a single rule, and changes only with it.
+pub(super) fn is_anonymous(set: &str) -> bool {
+    set.starts_with(ANONYMOUS_SET.trim_end_matches("%d"))
 }
 
 /// For a nested attribute, returns true if `found` contains everything in `wanted`. Otherwise compares the bytes.
@@ -76,7 +87,9 @@ fn registers(name: &str) -> &'static [u16] {
         "bitwise" => &[NFTA_BITWISE_SREG, NFTA_BITWISE_DREG],
         "lookup" => &[NFTA_LOOKUP_SREG, NFTA_LOOKUP_DREG],
         "meta" => &[NFTA_META_DREG, NFTA_META_SREG],
-        "payload" => &[NFTA_PAYLOAD_DREG],
+        "payload" => &[NFTA_PAYLOAD_DREG, NFTA_PAYLOAD_SREG],
+        "byteorder" => &[NFTA_BYTEORDER_SREG, NFTA_BYTEORDER_DREG],
+        "numgen" => &[NFTA_NG_DREG],
         "cmp" => &[NFTA_CMP_SREG],
         "immediate" => &[NFTA_IMMEDIATE_DREG],
         "fib" => &[NFTA_FIB_DREG],

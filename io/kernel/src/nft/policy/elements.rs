@@ -21,9 +21,10 @@ use tartan_model::{Cidr, Family, IfName, Mac};
 use super::super::elements::RawElement as Element;
 use crate::wire::{self, address, octets};
 
-/// Returns the element of the epoch set. Conntrack marks are in host byte order.
+/// Returns the element of the epoch set. Its comment has the epoch's number, of which the labels hold only a part.
 pub(super) fn epoch_element(epoch: Epoch) -> Element {
-    Element::new(EPOCH_SET.name.clone(), epoch.mark().to_ne_bytes().into(), None)
+    let element = Element::new(EPOCH_SET.name.clone(), epoch.labels().to_ne_bytes().into(), None);
+    Element { comment: format!("epoch {}", epoch.number()), ..element }
 }
 
 pub(super) fn binding(row: &AddressBinding) -> Element {
@@ -136,8 +137,9 @@ pub(super) fn failsafe(row: &FailsafeRule) -> Element {
 
 /// Decodes the element of the epoch set.
 pub(super) fn read_epoch(element: &Element) -> Option<Epoch> {
-    let mark = u32::from_ne_bytes(element.key.as_slice().try_into().ok()?);
-    Epoch::of_mark(mark).filter(|epoch| epoch.mark() == mark)
+    let number: u64 = element.comment.strip_prefix("epoch ")?.parse().ok()?;
+    let epoch = Epoch::of(number.checked_sub(1)?);
+    (epoch_element(epoch) == *element).then_some(epoch)
 }
 
 /// Decodes an element of the map from pod addresses to identities.

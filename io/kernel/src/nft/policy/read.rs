@@ -23,7 +23,7 @@ use super::elements::{
     addresses_of, identity_of, peer_set_of, read_binding, read_epoch, read_failsafe, read_hairpin, read_link,
     read_local_pod, read_member, read_ports, read_ranges, read_station, stage_verdict,
 };
-use super::{ID, TEMPORARY, compare, is_ours, remote};
+use super::{ID, TEMPORARY, compare, is_ours, remote, tags};
 use crate::KernelError;
 use crate::wire::{self, Attributes};
 
@@ -40,13 +40,14 @@ pub(super) struct TableContents {
     pub(super) rows: Vec<PolicyRow>,
     /// True if the table has missing, modified or unknown objects.
     pub(super) is_damaged: bool,
-    is_idle: bool,
+    /// True for the table of release 0.4.0, which stores epochs in conntrack marks.
+    pub(super) uses_conntrack_marks: bool,
 }
 
 impl TableContents {
     pub(super) fn table(&self, intact: bool) -> PolicyTable {
-        let epoch = self.epoch.unwrap_or(Epoch::LAST);
-        PolicyTable { intact, epoch, stages: self.stages.clone(), is_idle: self.is_idle }
+        let epoch = self.epoch.unwrap_or(Epoch::NONE);
+        PolicyTable { intact, epoch, stages: self.stages.clone() }
     }
 }
 
@@ -90,6 +91,11 @@ pub(super) fn read(nft: &mut Nftables) -> Result<Option<TableContents>, KernelEr
     for id in addresses {
         reader.addresses(id)?;
     }
+    let mut found_tags = Vec::new();
+    for set in strays::TAG_SETS {
+        found_tags.extend(reader.elements(set)?.unwrap_or_default());
+    }
+    reader.found.is_damaged |= !tags::are_complete(&reader.found.rows, found_tags);
     // Recognized sets and chains have been removed from `reader`, so any that remain are unknown.
     reader.found.is_damaged |= !reader.sets.is_empty() || !reader.chains.is_empty();
     Ok(Some(reader.found))
@@ -143,6 +149,7 @@ impl Reader<'_> {
             .nft
             .dump(NFT_MSG_GETSET, inet, &in_table(ID.name), named(NFTA_SET_NAME))?
             .into_iter()
+            .filter(|(name, _)| !compare::is_anonymous(name))
             .collect();
         let chains = self.nft.dump(NFT_MSG_GETCHAIN, inet, &in_table(ID.name), named(NFTA_CHAIN_NAME))?;
         self.chains = chains.into_iter().map(|(name, body)| (name, (body, Vec::new()))).collect();
@@ -161,6 +168,9 @@ impl Reader<'_> {
             let found = self.sets.remove(&*set.name);
             self.found.is_damaged |= !found.is_some_and(|body| compare::set_matches(set, &body));
         }
+        let epoch_type =
+            self.sets.get(&*rules::EPOCH_SET.name).and_then(|set| number(set, NFTA_SET_KEY_TYPE));
+        self.found.uses_conntrack_marks = epoch_type == Some(TYPE_MARK);
         let epoch = match self.elements(&rules::EPOCH_SET)?.as_deref() {
             Some([element]) => read_epoch(element),
             _ => None,
@@ -169,7 +179,6 @@ impl Reader<'_> {
         self.found.is_damaged |= epoch.is_none();
         let has = |stage: &Stage| self.chains.contains_key(hosts::entry(*stage));
         self.found.stages = Stage::ALL.into_iter().filter(has).collect();
-        self.found.is_idle = self.chains.get(rules::remote::ENTRY).is_some_and(|(_, rules)| rules.is_empty());
         for chain in rules::chains(&self.found.table(true)) {
             let is_same = self.take_chain(&chain);
             self.found.is_damaged |= !is_same;
@@ -392,22 +401,9 @@ impl Reader<'_> {
         let Some((_, rules)) = self.chains.get(&peers::identity_chain(stage, direction, id)) else {
             return Ok(());
         };
-        let about = rules.iter().rev().nth(1).map_or(Some(String::new()), |rule| comment_of(rule));
+        let about = rules.last().and_then(|rule| comment_of(rule));
         let otherwise = rules.last().and_then(|rule| goes_to(rule)).and_then(|chain| peer_set_of(&chain));
         let Some((about, otherwise)) = about.zip(otherwise) else { return Ok(()) };
-        let candidate = |is_remote| Identity {
-            id,
-            direction,
-            stage,
-            ports: Vec::new(),
-            otherwise,
-            about: about.clone(),
-            is_remote,
-        };
-        let mut rows = [false, true].map(candidate).into_iter();
-        let Some(mut row) = rows.find(|row| self.take_chain(&peers::identity(row, &maps))) else {
-            return Ok(());
-        };
         let mut classes = Some(Vec::new());
         for map in &maps {
             let elements = self.elements(&map.set(id))?;
@@ -415,13 +411,16 @@ impl Reader<'_> {
                 elements.and_then(|elements| elements.iter().map(|one| read_ports(*map, one)).collect());
             classes = classes.zip(some).map(|(all, some)| [all, some].concat());
         }
-        let row = classes.map(|mut classes| {
-            classes.sort();
-            row.ports = classes;
-            row
-        });
+        let Some(mut ports) = classes else {
+            self.found.is_damaged = true;
+            return Ok(());
+        };
+        ports.sort();
+        let mut row = Identity { id, direction, stage, ports, otherwise, about, is_remote: false };
+        row.is_remote = !self.has(&peers::identity(&row));
         // Reject the identity if it has a port map that Tartan would not have written.
-        self.add_row(row.filter(|row| PortMap::of(row) == maps).map(PolicyRow::Identity));
+        let is_same = self.take_chain(&peers::identity(&row)) && PortMap::of(&row) == maps;
+        self.add_row(is_same.then_some(PolicyRow::Identity(row)));
         Ok(())
     }
 }
@@ -450,9 +449,9 @@ fn read_tier(rules: &[Vec<u8>], direction: Direction, is_last: bool) -> Option<P
 
 /// Returns the ID of the set of names in a rule, which consists of the rule's first two constants.
 fn name_set_of(rule: &[u8]) -> Option<u64> {
-    let constant = |data| wire::find(wire::find(data, NFTA_BITWISE_XOR)?, NFTA_DATA_VALUE);
-    let halves: Vec<&[u8]> = all_data_of(rule, "bitwise").take(2).filter_map(constant).collect();
-    halves.concat().try_into().ok().map(u64::from_ne_bytes)
+    let halves = all_data_of(rule, "numgen").filter_map(|data| number(data, NFTA_NG_OFFSET));
+    let bytes: Vec<u8> = halves.flat_map(u32::to_ne_bytes).collect();
+    bytes.try_into().ok().map(u64::from_ne_bytes)
 }
 
 /// Returns a rule's comment: empty if it has none, or `None` if its user data is not a valid comment.

@@ -4,15 +4,37 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_dataplane::nftables::Set;
 use tartan_dataplane::policy::rules::remote::{
-    ALLOWED, DENIED, IDENTITIES, OPEN, PEER_SETS, PODS, PORTS, WITH_CLIENT_PORTS, masks,
+    ALLOWED, DENIED, IDENTITIES, OPEN, PEER_SETS, PODS, PORTS, PROTOCOLS, RANGES,
 };
-use tartan_dataplane::policy::{RemotePorts, RemoteRow};
-use tartan_model::{Family, PortBlock};
+use tartan_dataplane::policy::{PortClass, RemotePorts, RemoteRow};
+use tartan_model::Family;
 
 use super::super::elements::RawElement as Element;
 use super::elements::port_bytes;
 use crate::KernelError;
 use crate::wire::{address, octets};
+
+/// Returns true if the ports are neither a single server port nor a whole protocol.
+pub(super) fn is_range(ports: &RemotePorts) -> bool {
+    let RemotePorts { servers, clients, .. } = *ports;
+    clients != PortClass::ALL || (servers != PortClass::ALL && servers.0 != servers.1)
+}
+
+fn port_element(identity: u32, ports: &RemotePorts) -> Element {
+    let RemotePorts { servers, clients, .. } = *ports;
+    let protocol = [ports.protocol, 0, 0, 0];
+    let (set, key, end) = if is_range(ports) {
+        let key = |server, client| {
+            [identity.to_be_bytes(), protocol, port_bytes(server), port_bytes(client)].concat()
+        };
+        (&RANGES, key(servers.0, clients.0), Some(key(servers.1, clients.1)))
+    } else if servers == PortClass::ALL {
+        (&PROTOCOLS, [identity.to_ne_bytes(), protocol].concat(), None)
+    } else {
+        (&PORTS, [identity.to_ne_bytes(), protocol, port_bytes(servers.0)].concat(), None)
+    };
+    Element { end, data: Some(ports.peers.to_ne_bytes().into()), ..Element::new(set.name.clone(), key, None) }
+}
 
 pub(super) fn elements(row: &RemoteRow) -> Vec<Element> {
     let element = |set: &Set, key: &[&[u8]], value: Option<u32>| Element {
@@ -29,18 +51,9 @@ pub(super) fn elements(row: &RemoteRow) -> Vec<Element> {
             vec![element(&sets[Family::of(*address)], &[&set.to_ne_bytes(), &octets(*address)], None)]
         }
         RemoteRow::Identity { id, ports, otherwise, about } => {
-            let id = id.to_ne_bytes();
-            let mut all =
-                vec![Element { comment: about.clone(), ..element(&IDENTITIES, &[&id], Some(*otherwise)) }];
-            if ports.iter().any(|block| block.clients != PortBlock::ALL) {
-                all.push(element(&WITH_CLIENT_PORTS, &[&id], None));
-            }
-            for &RemotePorts { protocol, servers, clients, peers } in ports {
-                let (masks, protocol) =
-                    (masks(servers.mask, clients.mask).to_ne_bytes(), [protocol, 0, 0, 0]);
-                let key = [id, masks, protocol, port_bytes(servers.first), port_bytes(clients.first)];
-                all.push(element(&PORTS, &[key.as_flattened()], Some(peers)));
-            }
+            let default = element(&IDENTITIES, &[&id.to_ne_bytes()], Some(*otherwise));
+            let mut all = vec![Element { comment: about.clone(), ..default }];
+            all.extend(ports.iter().map(|ports| port_element(*id, ports)));
             all
         }
         RemoteRow::Binding { address, identity } => {
@@ -78,17 +91,16 @@ pub(super) fn read(
     let peer_set = |id| RemoteRow::PeerSet { id, open: open.remove(&id).unwrap_or_default() };
     rows.extend(numbers(&dump(&PEER_SETS)?).map(peer_set));
     let mut ports: BTreeMap<u32, Vec<RemotePorts>> = BTreeMap::new();
-    for (id, block) in dump(&PORTS)?.iter().filter_map(read_ports) {
-        ports.entry(id).or_default().push(block);
+    for set in [&PORTS, &PROTOCOLS, &RANGES] {
+        for (id, class) in dump(set)?.iter().filter_map(read_ports) {
+            ports.entry(id).or_default().push(class);
+        }
     }
-    let with_client_ports: BTreeSet<u32> = numbers(&dump(&WITH_CLIENT_PORTS)?).collect();
     let identity = |element: Element| {
         let (id, otherwise) = (number(&element.key)?, number(element.data.as_ref()?)?);
         let mut ports = ports.remove(&id).unwrap_or_default();
         ports.sort();
-        let has_client_ports = ports.iter().any(|block| block.clients != PortBlock::ALL);
-        let row = RemoteRow::Identity { id, ports, otherwise, about: element.comment };
-        (has_client_ports == with_client_ports.contains(&id)).then_some(row)
+        Some(RemoteRow::Identity { id, ports, otherwise, about: element.comment })
     };
     rows.extend(dump(&IDENTITIES)?.into_iter().filter_map(identity));
     let is_complete = rows.iter().map(|row| elements(row).len()).sum::<usize>() == count;
@@ -112,17 +124,24 @@ fn read_entry(element: &Element, is_allowed: bool) -> Option<RemoteRow> {
     Some(RemoteRow::Entry { set: number(set)?, address: address(rest)?, is_allowed })
 }
 
-/// Decodes an element of the port map into the identity's number and the ports.
+/// Decodes an element of one of the port maps into the identity's number and the ports.
 fn read_ports(element: &Element) -> Option<(u32, RemotePorts)> {
-    let [id, masks, [protocol, 0, 0, 0], servers, clients] = *element.key.as_chunks::<4>().0 else {
-        return None;
-    };
-    let [high, low, client_high, client_low] = u32::from_ne_bytes(masks).to_be_bytes();
-    let block = |port: [u8; 4], mask| {
-        let [high, low, 0, 0] = port else { return None };
-        Some(PortBlock { first: u16::from_be_bytes([high, low]), mask: u16::from_be_bytes(mask) })
-    };
-    let (servers, clients) = (block(servers, [high, low])?, block(clients, [client_high, client_low])?);
-    let peers = number(element.data.as_ref()?)?;
-    Some((u32::from_ne_bytes(id), RemotePorts { protocol, servers, clients, peers }))
+    let port = |[high, low, ..]: [u8; 4]| u16::from_be_bytes([high, low]);
+    let end = element.end.as_deref().unwrap_or_default();
+    let (id, [protocol, ..], servers, clients) =
+        match (element.key.as_chunks::<4>().0, end.as_chunks::<4>().0) {
+            (&[id, protocol], []) => (u32::from_ne_bytes(id), protocol, PortClass::ALL, PortClass::ALL),
+            (&[id, protocol, server], []) => {
+                (u32::from_ne_bytes(id), protocol, (port(server), port(server)), PortClass::ALL)
+            }
+            (&[id, protocol, server, client], &[_, _, last_server, last_client]) => (
+                u32::from_be_bytes(id),
+                protocol,
+                (port(server), port(last_server)),
+                (port(client), port(last_client)),
+            ),
+            _ => return None,
+        };
+    let ports = RemotePorts { protocol, servers, clients, peers: number(element.data.as_ref()?)? };
+    (port_element(id, &ports) == *element).then_some((id, ports))
 }

@@ -2,8 +2,7 @@
 //!
 //! One transaction cannot do that. A packet may pass the new table's hook before the commit and the old one's after it,
 //! or run the old rules against sets that are already empty. So a complete copy enforces the policies while the table
-//! is replaced, and at every moment at least one complete table is attached to the hooks. The copy has the old table's epoch, so
-//! a connection that one of them allows is not evaluated by the other.
+//! is replaced, and at every moment at least one complete table is attached to the hooks.
 
 use tartan_dataplane::nftables::{Chain, TableId};
 use tartan_dataplane::policy::rules;

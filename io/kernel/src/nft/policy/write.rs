@@ -8,8 +8,8 @@ use tartan_dataplane::policy::rules;
 use tartan_dataplane::policy::rules::hosts::{self, EvaluationPoint};
 use tartan_dataplane::policy::rules::peers::{self, PortMap};
 use tartan_dataplane::policy::{
-    AddressSet, AddressSetId, Direction, HostBinding, Identity, IdentityId, PeerSet, PeerSetId, PolicyKey,
-    PolicyRow, PolicyTable, RemoteKey, Stage, StageVerdict,
+    AddressSet, AddressSetId, Direction, Epoch, HostBinding, Identity, IdentityId, PeerSet, PeerSetId,
+    PolicyKey, PolicyRow, PolicyTable, RemoteKey, RemoteRow, Stage, StageVerdict,
 };
 use tartan_dataplane::{Key, Notice, Row, Step};
 
@@ -19,7 +19,7 @@ use super::elements::{
     addresses, binding, epoch_element, failsafe, host_endpoint, local_pod, member, own_addresses, ports,
     ranges, station,
 };
-use super::{ID, remote};
+use super::{ID, remote, tags};
 
 /// A change to one row. `new` is `None` for a removal, and `old` is `None` for a creation.
 #[derive(Debug, Clone, Copy)]
@@ -62,6 +62,7 @@ impl<'a> RowChange<'a> {
             PolicyRow::AddressSet(_) | PolicyRow::HostBinding(_) | PolicyRow::Failsafe(_) => true,
             PolicyRow::Identity(row) => !row.ports.is_empty(),
             PolicyRow::PeerSet(row) => !row.ranges.is_empty(),
+            PolicyRow::Remote(RemoteRow::Identity { ports, .. }) => ports.iter().any(remote::is_range),
             PolicyRow::Table(_)
             | PolicyRow::AddressBinding(_)
             | PolicyRow::Own(_)
@@ -302,7 +303,9 @@ impl Writer {
             batch.put_chains(self.id, &chains);
         }
         self.txn.at(origin).empty_set(self.id, &rules::EPOCH_SET);
-        self.elements(origin, true, [epoch_element(table.epoch)]);
+        if table.epoch != Epoch::NONE {
+            self.elements(origin, true, [epoch_element(table.epoch)]);
+        }
     }
 
     /// Deletes the chains and sets of host endpoint stages that are no longer in use.
@@ -374,7 +377,7 @@ impl Writer {
 
     fn put_identity(&mut self, origin: Origin, row: &Identity, old: Option<&PolicyRow>) {
         let maps = PortMap::of(row);
-        let chain = peers::identity(row, &maps);
+        let chain = peers::identity(row);
         let old = if let Some(PolicyRow::Identity(old)) = old { Some(old) } else { None };
         let old_name = old.map(|old| peers::identity_chain(old.stage, old.direction, old.id));
         if let Some(name) = old_name.filter(|name| *name != chain.name) {
@@ -445,7 +448,7 @@ impl Writer {
 
 /// Returns the elements of a row that has no set or chain of its own.
 fn elements_of(row: &PolicyRow) -> Vec<RawElement> {
-    match row {
+    let mut all = match row {
         // If the peer set does not exist, its nftables sets do not either, and the kernel rejects the element.
         PolicyRow::PeerSetEntry(row) => vec![member(row)],
         PolicyRow::AddressBinding(row) => vec![binding(row)],
@@ -458,5 +461,7 @@ fn elements_of(row: &PolicyRow) -> Vec<RawElement> {
         | PolicyRow::PeerSet(_)
         | PolicyRow::Identity(_)
         | PolicyRow::HostBinding(_) => Vec::new(),
-    }
+    };
+    all.extend(tags::elements(row));
+    all
 }

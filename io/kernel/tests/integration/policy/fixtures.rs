@@ -14,7 +14,7 @@ use tartan_dataplane::policy::{
 };
 use tartan_dataplane::{Row, Step};
 use tartan_kernel::netns;
-use tartan_model::{Family, PortBlock};
+use tartan_model::Family;
 
 use crate::common::Scratch;
 
@@ -32,7 +32,7 @@ pub(crate) fn policy_table(epoch: u64) -> Row {
 /// Returns the table row with the given host endpoint stages enabled.
 pub(crate) fn table_with_stages(epoch: u64, stages: &[Stage]) -> Row {
     let (epoch, stages) = (Epoch::of(epoch), stages.iter().copied().collect());
-    Row::Policy(PolicyRow::Table(PolicyTable { intact: true, epoch, stages, is_idle: false }))
+    Row::Policy(PolicyRow::Table(PolicyTable { intact: true, epoch, stages }))
 }
 
 /// Returns a peer set that denies every peer except its members and the `allowed` ranges.
@@ -148,14 +148,7 @@ pub(crate) fn local_pod(address: &str) -> Row {
 pub(crate) fn remote_identity(id: u32, classes: &[(u8, Ports, Ports, u32)], otherwise: u32) -> Row {
     let mut ports = Vec::new();
     for &(protocol, servers, clients, peers) in classes {
-        for servers in PortBlock::cover(servers) {
-            ports.extend(PortBlock::cover(clients).map(|clients| RemotePorts {
-                protocol,
-                servers,
-                clients,
-                peers,
-            }));
-        }
+        ports.push(RemotePorts { protocol, servers, clients, peers });
     }
     ports.sort();
     Row::Policy(PolicyRow::Remote(RemoteRow::Identity { id, ports, otherwise, about: "shop/db".into() }))
@@ -306,7 +299,11 @@ impl Flow {
     }
 
     pub(crate) fn of(scratch: &Scratch, from: &str, to: &str, port: u16) -> Flow {
-        let socket = socket(scratch, from, 0);
+        Flow::from_port(scratch, from, 0, to, port)
+    }
+
+    pub(crate) fn from_port(scratch: &Scratch, from: &str, source_port: u16, to: &str, port: u16) -> Flow {
+        let socket = socket(scratch, from, source_port);
         Flow { socket, to: SocketAddr::new(ip(to), port), number: 0 }
     }
 

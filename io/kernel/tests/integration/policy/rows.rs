@@ -79,7 +79,7 @@ fn all() -> Vec<Row> {
         remote_entry(0, "10.1.0.5", true),
         remote_entry(u32::MAX, "fd00::5", false),
         remote_identity(9, &[(1, (0x0800, 0x08ff), clients, 0), (6, (1, 65534), clients, 0)], u32::MAX),
-        remote_identity(10, &[(17, (53, 53), (1024, 65535), u32::MAX)], 0),
+        remote_identity(10, &[(6, (53, 53), clients, 0), (17, (53, 53), (1024, 65535), u32::MAX)], 0),
         remote_pod("10.2.0.5", 9),
         remote_pod("fd00:2::5", 10),
         Row::Policy(PolicyRow::Identity(silent)),
@@ -382,7 +382,7 @@ fn table_matches_snapshot() {
     kernel.disable_table_ownership();
     apply_ok(&mut kernel, &create_all(&rows));
     let (listed, text) = nft(&scratch, &["--json", "list", "ruleset"]);
-    assert!(listed && text.contains("remote_by_client_port"), "{text}");
+    assert!(listed && text.contains("remote_ranges"), "{text}");
 }
 
 /// Modifies rows of every kind at once, without recreating the table.
@@ -494,8 +494,7 @@ fn table_is_owned_and_taken_over_after_restart() {
     // A second agent cannot write the table while the first one owns it.
     let mut second = scratch.kernel();
     let mut found = read(&mut second);
-    let taken_over =
-        PolicyTable { intact: false, epoch: Epoch::of(0), stages: BTreeSet::new(), is_idle: false };
+    let taken_over = PolicyTable { intact: false, epoch: Epoch::of(0), stages: BTreeSet::new() };
     assert_eq!(found[0], Row::Policy(PolicyRow::Table(taken_over)));
     let step = change(&found[0], &policy_table(1));
     assert!(matches!(second.apply(&[step])[..], [Err(StepError::Kernel { errno: libc::EPERM, .. })]));
@@ -520,7 +519,7 @@ fn outside_changes_are_detected_and_repaired() {
         format!("delete table {table}"),
         format!("flush chain {table} forward"),
         format!("flush set {table} now"),
-        format!("add element {table} now {{ 0x77770000 }}"),
+        format!("add element {table} now {{ 77 }}"),
         format!("flush chain {table} deny_ingress"),
         format!("insert rule {table} forward accept"),
         format!("insert rule {table} r_0000000000000001 accept"),
@@ -538,10 +537,11 @@ fn outside_changes_are_detected_and_repaired() {
         format!("flush map {table} remote_pods_ipv6"),
         format!("flush map {table} remote_ports"),
         format!("flush map {table} remote_identities"),
-        format!("flush set {table} remote_with_client_ports"),
-        format!("add element {table} remote_open_ipv4 {{ 0x77 }}"),
-        format!("add element {table} remote_deny_ipv4 {{ 0 . 10.1.0.5 }}"),
-        format!("add element {table} remote_allow_ipv4 {{ 0x77 . 10.1.0.77 }}"),
+        format!("flush map {table} remote_ranges"),
+        format!("add element {table} remote_open_ipv4 {{ 0:77 }}"),
+        format!("add element {table} remote_deny_ipv4 {{ 0:0 . 10.1.0.5 }}"),
+        format!("add element {table} remote_allow_ipv4 {{ 0:77 . 10.1.0.77 }}"),
+        format!("add element {table} here_tags {{ 0:77 }}"),
         format!("flush chain {table} remote_by_client"),
         format!("flush map {table} ingress_ipv4"),
     ] {

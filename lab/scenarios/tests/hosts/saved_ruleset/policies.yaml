@@ -30,3 +30,8 @@ apiVersion: projectcalico.org/v3
 kind: GlobalNetworkPolicy
 metadata: {name: untracked}
 spec: {selector: role == 'link', applyOnForward: true, doNotTrack: true, ingress: [{action: Allow, protocol: TCP, destination: {ports: [8082]}}]}
+---
+apiVersion: tartan.dev/v1alpha1
+kind: EgressGateway
+metadata: {name: bank}
+spec: {selector: app == 'web', destinations: [192.0.2.0/24], nodeSelector: all(), addresses: [172.30.200.1]}

@@ -89,7 +89,8 @@ pub(crate) fn translated() -> impl Iterator<Item = Rule> {
     })
 }
 
-/// Repeats a rule that reads a connection's original port, or translates a port by a key without one. nft 1.0.6 loads such a rule only after a test for one protocol.
+/// Repeats a rule that reads a connection's original port, or translates a port by a key without one. nft 1.0.6 loads such a
+/// rule only after a test for one protocol.
 fn for_each_protocol(rule: &[Statement]) -> [Rule; 3] {
     Protocol::ALL.map(|protocol| [&[is(Field::Protocol, vec![protocol.number()])], rule].concat())
 }

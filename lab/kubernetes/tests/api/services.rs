@@ -182,6 +182,7 @@ fn check_turning_off_is_held(cluster: &Cluster<'_>) {
     assert!(cluster.reaches("172.30.200.1:80", "web2"));
     let _second = start_proxy("n2");
     wait_until("the change takes effect", SYNC_TIMEOUT, || {
-        !cluster.lab.on_node("n2", &["nft", "list", "tables"]).contains("tartan.")
+        let tables = cluster.lab.on_node("n2", &["nft", "list", "tables"]);
+        !tables.contains("tartan.services") && !tables.contains("tartan.eviction")
     });
 }

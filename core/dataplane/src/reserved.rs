@@ -32,8 +32,6 @@ pub mod priority {
     pub const NAME_SERVER_REPLIES: i32 = -450;
     /// Anti-spoofing and isolation. Fragments are not reassembled yet, but are useless without the first one.
     pub const GUARDS: i32 = -350;
-    /// Limits forwarding, after the guards have counted the packets for pods.
-    pub const TRANSIT: i32 = -340;
     /// Keeps the packets that policies evaluate tracked, before another program's `NOTRACK` rule sees them.
     pub const KEEP_TRACKED: i32 = -310;
     /// Exempts tunnel packets from conntrack (`NF_IP_PRI_RAW`).
@@ -70,6 +68,9 @@ pub mod priority {
     /// address.
     pub const SOURCE_NAT: i32 = 100;
     pub const AFTER_FIREWALLS: i32 = 105;
+    /// Limits forwarding last, so that other programs can still reject a packet, as kube-proxy does for a Service without
+    /// endpoints.
+    pub const TRANSIT: i32 = 106;
     /// Pod policies on input run after IPVS (net/netfilter/ipvs/ip_vs_core.c, `ip_vs_ops4`). Packets that IPVS forwards
     /// are evaluated on output instead, when their backend is known.
     pub const POD_POLICY_INPUT: i32 = 110;

@@ -58,8 +58,9 @@ pub(crate) struct Limits {
 /// # Errors
 /// Fails if the command cannot be started or waited for, or if its output cannot be read.
 pub(crate) fn run(command: &mut Command, limits: Limits, stop: &Stop, slow: impl FnOnce()) -> Result<Ended> {
-    let mut output = tempfile::tempfile().context("cannot create a temporary file for a test's output")?;
-    // Both descriptors share one file offset, so that the lines stay in order (dup(2)).
+    // A virtual machine opens /dev/stdout again, with its own file offset. Only appending keeps its lines from being overwritten.
+    let file = tempfile::Builder::new().append(true).tempfile();
+    let mut output = file.context("cannot create a temporary file for a test's output")?.into_file();
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?).process_group(0);
     let start = Instant::now();
     let program = command.get_program().to_owned();

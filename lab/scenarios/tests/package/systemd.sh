@@ -57,8 +57,10 @@ install() {
   kill -INT $ping
   wait $ping || :
   tail -2 /root/ping
-  grep -q ' 0% packet loss' /root/ping
-  test "$(sed -n 's/ packets transmitted.*//p' /root/ping)" -ge 100
+  sent=$(sed -n 's/ packets transmitted.*//p' /root/ping)
+  test "$sent" -ge 100
+  # The signal can stop ping before it reads the last reply.
+  test "$(grep 'bytes from' /root/ping | grep -cv "icmp_seq=$sent ")" = $((sent - 1))
   step upgraded
   grep -q ours /etc/tartan/tartand.toml
   tartan endpoints | grep -q web

@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: 60
     container: &container
       # The image pins the Rust version. Tests need privileges to create network namespaces and load BPF programs.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4

@@ -1,6 +1,6 @@
 //! Caching of compiled dependencies. A full test run saves them for the next build that starts with an empty `target/`.
 //!
-//! Cargo decides which cached files it can reuse. Their names contain a hash of the version, features, profile and compiler,
+//! Cargo decides which cached files it can reuse. The name of each unit's folder is a hash of the version, features, profile and compiler,
 //! and cargo recompiles anything that is missing or has changed.
 
 mod cache;
@@ -27,8 +27,8 @@ pub(crate) struct Crates<'a> {
     debug: PathBuf,
     /// The workspace's own packages, which are never cached.
     members: Vec<PackageId>,
-    /// The hashes in the names of the dependencies' files.
-    hashes: BTreeSet<String>,
+    /// The folders of the dependencies' compiled units: `target/debug/build/PACKAGE/HASH`.
+    units: BTreeSet<PathBuf>,
     /// True if `target/debug` did not exist, so that the first build compiles every crate of the workspace.
     is_first_build: bool,
 }
@@ -52,7 +52,7 @@ impl<'a> Crates<'a> {
             root,
             debug,
             members: metadata.workspace_members,
-            hashes: BTreeSet::new(),
+            units: BTreeSet::new(),
             is_first_build,
         })
     }
@@ -64,7 +64,7 @@ impl<'a> Crates<'a> {
     pub(crate) fn build(&mut self, verb: &str, arguments: &[&str]) -> Result<()> {
         let mut command = run::cargo(self.root, &[verb, "--message-format=json-render-diagnostics"]);
         let messages = run::captured(command.args(arguments))?;
-        self.hashes.extend(hashes(&messages, &self.members)?);
+        self.units.extend(units(&messages, &self.members)?);
         Ok(())
     }
 
@@ -89,13 +89,13 @@ impl<'a> Crates<'a> {
         let lints = Lints::read(&messages, &self.members)?;
         eprint!("{}", lints.diagnostics.concat());
         ensure!(output.status.success(), "`cargo build` failed: {}", output.status);
-        self.hashes.extend(hashes(&messages, &self.members)?);
+        self.units.extend(units(&messages, &self.members)?);
         Ok(lints.is_complete && lints.diagnostics.is_empty())
     }
 
     /// Saves the compiled dependencies of all builds so far to the cache, unless it already has them, and prints how many.
     pub(crate) fn keep(&self) {
-        match Cache::of_user().and_then(|cache| cache.keep(&self.debug, &self.hashes)) {
+        match Cache::of_user().and_then(|cache| cache.keep(&self.debug, &self.units)) {
             Ok(Some(amount)) => println!("kept {amount} for the next clean build"),
             Ok(None) => {}
             Err(error) => println!("warning: cannot keep compiled crates: {error:#}"),
@@ -103,9 +103,9 @@ impl<'a> Crates<'a> {
     }
 }
 
-/// Returns the hashes in the file names in cargo's messages, except for the workspace's own packages.
-fn hashes(messages: &str, members: &[PackageId]) -> Result<BTreeSet<String>> {
-    let mut hashes = BTreeSet::new();
+/// Returns the folders of the compiled units in cargo's messages, except for the workspace's own packages.
+fn units(messages: &str, members: &[PackageId]) -> Result<BTreeSet<PathBuf>> {
+    let mut units = BTreeSet::new();
     for message in Message::parse_stream(messages.as_bytes()) {
         let (package, paths) = match message.context("cannot read cargo's messages")? {
             Message::CompilerArtifact(artifact) => (artifact.package_id, artifact.filenames),
@@ -113,18 +113,13 @@ fn hashes(messages: &str, members: &[PackageId]) -> Result<BTreeSet<String>> {
             _ => continue,
         };
         if !members.contains(&package) {
-            // Folders above `target` may also have a hash in their name, so use the last match.
-            let found = paths.iter().filter_map(|path| path.iter().rev().find_map(hash_in));
-            hashes.extend(found.map(str::to_owned));
+            // A unit's files are in its folder `out`.
+            let outputs =
+                paths.iter().filter_map(|path| path.ancestors().find(|folder| folder.ends_with("out")));
+            units.extend(outputs.filter_map(|output| output.parent()).map(PathBuf::from));
         }
     }
-    Ok(hashes)
-}
-
-/// Extracts the hash from a cargo file name such as `serde-0123456789abcdef` or `libserde-0123456789abcdef.rlib`.
-fn hash_in(name: &str) -> Option<&str> {
-    let (_, hash) = name.split('.').next()?.rsplit_once('-')?;
-    (hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(hash)
+    Ok(units)
 }
 
 #[cfg(test)]
@@ -188,23 +183,6 @@ mod tests {
     }
 
     #[test]
-    fn names_have_a_hash_or_none() {
-        let hash = Some("0123456789abcdef");
-        for (name, expected) in [
-            ("serde-0123456789abcdef", hash),
-            ("libserde_core-0123456789abcdef.rlib", hash),
-            ("tartand-0123456789abcdef.1x2y.rcgu.o", hash),
-            ("build-script-build", None),
-            ("serde-0123456789abcde", None),
-            ("serde-0123456789abcdeg", None),
-            (".fingerprint", None),
-            ("deps", None),
-        ] {
-            assert_eq!(hash_in(name), expected, "{name}");
-        }
-    }
-
-    #[test]
     fn dependencies_are_found_in_messages() {
         let script = json!({
             "reason": "build-script-executed",
@@ -213,18 +191,19 @@ mod tests {
             "linked_paths": [],
             "cfgs": [],
             "env": [],
-            "out_dir": "/ci-aaaaaaaaaaaaaaaa/target/debug/build/ring-3333333333333333/out",
+            "out_dir": "/out/debug/build/ring/33/out",
         });
         let messages = [
-            artifact("serde", "/ci-aaaaaaaaaaaaaaaa/target/debug/deps/libserde-1111111111111111.rmeta"),
-            artifact("ring", "/w/target/debug/build/ring-2222222222222222/build-script-build"),
+            artifact("serde", "/out/debug/build/serde/11/out/libserde-11.rmeta"),
+            artifact("ring", "/out/debug/build/ring/22/out/build_script_build"),
             script,
-            artifact("own", "/w/target/debug/deps/libown-4444444444444444.rlib"),
+            artifact("own", "/out/debug/build/own/44/out/libown-44.rlib"),
             json!({"reason": "build-finished", "success": true}),
         ];
         let messages = messages.map(|message| message.to_string()).join("\n");
-        let found = hashes(&messages, &[PackageId { repr: "own".into() }]).unwrap();
-        let expected = ["1111111111111111", "2222222222222222", "3333333333333333"];
-        assert_eq!(found, BTreeSet::from(expected.map(str::to_owned)));
+        let found = units(&messages, &[PackageId { repr: "own".into() }]).unwrap();
+        let expected =
+            ["serde/11", "ring/22", "ring/33"].map(|unit| Path::new("/out/debug/build").join(unit));
+        assert_eq!(found, BTreeSet::from(expected));
     }
 }

@@ -62,7 +62,7 @@ struct Address {
 }
 
 fn links(version: Version, added: &Added, sandbox: &str) -> [Value; 2] {
-    let mtu = Some(added.mtu).filter(|_| version >= Version::V1_1_0);
+    let mtu = (version >= Version::V1_1_0).then_some(added.mtu);
     let host = Link { mac: added.host.mac, mtu: None, name: &added.host.name, sandbox: None };
     let container =
         Link { mac: added.container.mac, mtu, name: &added.container.name, sandbox: Some(sandbox) };
@@ -74,6 +74,6 @@ fn address(version: Version, ip: &AddedIp, interface: usize) -> Value {
         Family::Ipv4 => "4",
         Family::Ipv6 => "6",
     };
-    let version = Some(family).filter(|_| version < Version::V1_0_0);
+    let version = (version < Version::V1_0_0).then_some(family);
     json!(Address { address: ip.address, gateway: ip.gateway, interface, version })
 }

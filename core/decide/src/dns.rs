@@ -149,7 +149,7 @@ pub fn address_owner(world: &World, address: IpAddr, client: Option<IpAddr>) -> 
         let mut published =
             nodes.flat_map(|node| world.workloads.published_by(&node).map(move |it| (node, it)));
         published.find_map(|(node, (key, published))| {
-            let key = Some(key).filter(|_| published.addresses.contains(&address))?;
+            let key = published.addresses.contains(&address).then_some(key)?;
             let verified = world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam)?;
             verified.addresses.contains(&address).then_some(verified.pod)
         })

@@ -179,7 +179,7 @@ impl Members {
     fn list_of<'a>(&self, others: impl Iterator<Item = &'a Member<SwimId>>) -> Vec<u8> {
         let own = Member::alive(*self.swim.identity());
         let members: Vec<Member<SwimId>> = iter::once(own).chain(others.cloned()).collect();
-        postcard::to_stdvec(&members).unwrap_or_default()
+        postcard::to_vec(&members).unwrap_or_default()
     }
 
     /// Merges a member list that another node has serialized. Returns false if the list is invalid.

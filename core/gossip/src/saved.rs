@@ -37,7 +37,7 @@ pub enum SavedError {
 /// Encodes a value for the disk, preceded by the format version.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     // Serializing numbers and strings cannot fail.
-    let body = postcard::to_stdvec(value).unwrap_or_default();
+    let body = postcard::to_vec(value).unwrap_or_default();
     [[VERSION].as_slice(), &body].concat()
 }
 
@@ -99,7 +99,7 @@ impl Saved {
         let (mut facts, mut versions) = (Facts::default(), Vec::new());
         let (mut contacts, mut heard) = (Vec::new(), LastContact::default());
         for (key, bytes) in entries {
-            match key.split_once('/').map_or((key.as_str(), ""), |parts| parts) {
+            match key.split_once('/').unwrap_or((key.as_str(), "")) {
                 ("charter", "") => charter = Some(decode(key, bytes)?),
                 ("ring", "") => rights = Some(decode_rights(key, bytes)?),
                 ("map", "") => facts.map = decode(key, bytes)?,

@@ -89,7 +89,7 @@ impl Envelope {
 
     fn write(&self) -> Vec<u8> {
         // Serializing numbers and strings cannot fail.
-        postcard::to_stdvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 
     /// Encodes the message, and splits it into parts if it is long. `number` identifies the parts of this message.

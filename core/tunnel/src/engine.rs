@@ -360,7 +360,7 @@ impl Engine {
         frame: &mut [u8],
         now: Moment,
     ) -> Result<(usize, usize), DropReason> {
-        let straight_from = Some(origin.from).filter(|_| origin.relay.is_none());
+        let straight_from = origin.relay.is_none().then_some(origin.from);
         let at = match (header.cipher, straight_from) {
             (None, _) if header.destination != self.number => None,
             (None, Some(from)) => self.by_address.find(from),

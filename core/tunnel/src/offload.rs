@@ -40,7 +40,7 @@ impl Offload {
         };
         let checksum = (flags & NEEDS_CHECKSUM != 0).then_some((start, offset));
         let segments = transport.map(|transport| (transport, size));
-        Some((Offload { checksum, segments, headers: 0 }, packet)).filter(|_| transport.is_none() || size > 0)
+        (transport.is_none() || size > 0).then_some((Offload { checksum, segments, headers: 0 }, packet))
     }
 
     pub(crate) fn encode(&self, is_ipv4: bool) -> [u8; LENGTH] {

@@ -82,7 +82,7 @@ pub(crate) fn source_slot(link: u32) -> [u8; 4] {
 pub(crate) fn cached_node(of: IpAddr) -> ([u8; 4], Vec<u8>) {
     const NODE_SLOTS: u32 = 4096;
     let node = address(of);
-    let mut words = node.chunks_exact(4).filter_map(|word| word.try_into().ok()).map(u32::from_ne_bytes);
+    let mut words = node.as_chunks::<4>().0.iter().copied().map(u32::from_ne_bytes);
     let family = words.next().unwrap_or_default();
     let slot = u32::from_be(words.fold(0, u32::wrapping_add)).wrapping_add(family) % NODE_SLOTS;
     (slot.to_ne_bytes(), node)

@@ -175,6 +175,10 @@ impl ApiServer {
         for certificate in CertificateDer::pem_slice_iter(self.read("ca.crt")?.as_bytes()) {
             roots.add(certificate?)?;
         }
+        #[expect(
+            deprecated,
+            reason = "all of Tartan's TLS uses ring, which has no post-quantum key exchange"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let config = config.with_root_certificates(roots).with_no_client_auth();

@@ -128,6 +128,7 @@ impl MetricsServer {
 fn self_signed_config(address: SocketAddr) -> Result<ServerConfig, AnyError> {
     let made = rcgen::generate_simple_self_signed(vec![address.ip().to_string()])?;
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    #[expect(deprecated, reason = "all of Tartan's TLS uses ring, which has no post-quantum key exchange")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     Ok(config.with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key.into())?)

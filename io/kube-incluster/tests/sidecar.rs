@@ -37,6 +37,10 @@ impl Api {
         std::fs::write(account.path().join("ca.crt"), made.cert.pem()).unwrap();
         std::fs::write(account.path().join("token"), "own-token\n").unwrap();
         let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+        #[expect(
+            deprecated,
+            reason = "all of Tartan's TLS uses ring, which has no post-quantum key exchange"
+        )]
         let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let config = Arc::new(config.with_single_cert(vec![made.cert.der().clone()], key.into()).unwrap());
@@ -163,6 +167,7 @@ fn metrics_are_served_only_to_authorized_tokens() {
 
 /// Sends a GET request without verifying the server's certificate, as Prometheus does.
 fn get(address: SocketAddr, path: &str, token: &str) -> String {
+    #[expect(deprecated, reason = "all of Tartan's TLS uses ring, which has no post-quantum key exchange")]
     let provider = Arc::new(ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider.clone());
     let config = config.with_safe_default_protocol_versions().unwrap().dangerous();

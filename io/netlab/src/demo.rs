@@ -152,7 +152,7 @@ pub fn run(lab: &LabName, name: &PodName) -> Result<()> {
         Ok((workload, pods))
     };
     let (workload, pods) = respond::detach(prepare())?;
-    for round in 0.. {
+    for round in 0..=usize::MAX {
         // The first pause lets the other pods' servers start.
         thread::sleep(PAUSE);
         let address_of = |name: &str| {

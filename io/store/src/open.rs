@@ -219,8 +219,7 @@ fn network_filesystem(magic: u32) -> Option<&'static str> {
 }
 
 fn lacks_space_for_index(error: &rusqlite::Error) -> bool {
-    let code = error.sqlite_error().map(|error| error.extended_code);
-    matches!(code, Some(ffi::SQLITE_IOERR_SHMSIZE | ffi::SQLITE_IOERR_SHMOPEN))
+    matches!(error.sqlite_extended_error_code(), Some(ffi::SQLITE_IOERR_SHMSIZE | ffi::SQLITE_IOERR_SHMOPEN))
 }
 
 fn connect(path: &Path, vfs: &str) -> Result<Connection, OpenError> {

@@ -28,6 +28,9 @@
     reason = "tests fail by panicking"
 )]
 
+// See Cargo.toml.
+use proptest as _;
+
 mod bgp;
 mod handshake;
 mod lookups;

@@ -95,7 +95,7 @@ fn answers() {
         let [form, damages, rest @ ..] = input else { return };
         // Random bytes are hardly ever an answer, so they also serve as changes to valid packets.
         let mut damaged = packets(*form, ANSWER);
-        for change in rest.chunks_exact(3).take(usize::from(damages % 8)) {
+        for change in rest.as_chunks::<3>().0.iter().take(usize::from(damages % 8)) {
             let index = usize::from(change[0]) % damaged.len();
             let position = usize::from(change[1]) % damaged[index].len();
             damaged[index][position] = change[2];

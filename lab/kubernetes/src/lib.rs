@@ -44,7 +44,8 @@ pub fn programs() -> Result<PathBuf> {
         return Ok(programs.into());
     }
     let program = std::env::current_exe().context("cannot determine the path of this program")?;
-    let folder = program.parent().context("the path of this program has no parent directory")?;
-    let is_of_tests = folder.file_name().is_some_and(|name| name == "deps");
-    Ok(if is_of_tests { folder.parent().unwrap_or(folder) } else { folder }.to_owned())
+    // Cargo puts a program in `target/PROFILE`, and a test in `target/PROFILE/build/PACKAGE/HASH/out`.
+    let is_test = program.parent().is_some_and(|folder| folder.ends_with("out"));
+    let folder = program.ancestors().nth(if is_test { 5 } else { 1 });
+    Ok(folder.context("this program is not in cargo's output directory")?.to_owned())
 }

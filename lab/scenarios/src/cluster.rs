@@ -54,7 +54,7 @@ pub fn programs() -> PathBuf {
         return programs.into();
     }
     let test = std::env::current_exe().expect("this program has a path");
-    test.parent().and_then(|deps| deps.parent()).expect("tests are in target/PROFILE/deps").to_path_buf()
+    test.ancestors().nth(5).expect("tests are in target/PROFILE/build/PACKAGE/HASH/out").to_path_buf()
 }
 
 /// Runs one of Tartan's programs, and waits until it exits.

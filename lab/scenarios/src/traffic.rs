@@ -134,7 +134,7 @@ impl Way {
         let busy = busy();
         let start = Instant::now();
         let both = |(core, (near, far))| {
-            let core = Some(core).filter(|_| has_cores);
+            let core = has_cores.then_some(core);
             (send(core, near, start + time), drain(core, far))
         };
         let (senders, readers): (Vec<_>, Vec<_>) = ends.into_iter().enumerate().map(both).unzip();

@@ -1,7 +1,6 @@
 //! The cache `~/.cache/tartan-crates`: one set of compiled crates, in the same folders as in `target/debug`.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,13 +11,10 @@ use anyhow::{Context, Result, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::statvfs::statvfs;
 
-use super::hash_in;
 use crate::{machine, run};
 
-/// The folder with cargo's fingerprints, which describe each compiled unit.
-const FINGERPRINTS: &str = ".fingerprint";
-/// The folders of `target/debug` whose entries have a hash in their names.
-const PARTS: [&str; 3] = [FINGERPRINTS, "build", "deps"];
+/// The folder of `target/debug` that holds each compiled unit, in `PACKAGE/HASH`.
+const UNITS: &str = "build";
 /// Name of the cache's description file, which holds the cache key, the file count and the total size.
 const ABOUT: &str = "about";
 /// Disk space in bytes that the cache must leave free for builds and tests.
@@ -83,12 +79,12 @@ impl Cache {
         }
     }
 
-    /// Replaces the cached crates with those in `target/debug` that have one of the hashes. Does nothing if they are the same.
+    /// Replaces the cached crates with these units of `target/debug`. Does nothing if they are the same.
     ///
     /// # Errors
     /// Fails if there is too little disk space, or if a file cannot be read or written.
-    pub(super) fn keep(&self, debug: &Path, hashes: &BTreeSet<String>) -> Result<Option<Amount>> {
-        let crates = CrateFiles::find(debug, |hash| hashes.contains(hash))?;
+    pub(super) fn keep(&self, debug: &Path, units: &BTreeSet<PathBuf>) -> Result<Option<Amount>> {
+        let crates = CrateFiles::find(debug, units.iter().cloned().collect())?;
         let key = crates.key(&self.compiler)?;
         let _lock = self.lock()?;
         let kept = self.kept();
@@ -125,7 +121,7 @@ impl Cache {
 
     /// Returns the cached crates. Fails if files are missing or were built with another C compiler.
     fn checked<'a>(&self, kept: &'a Path) -> Result<CrateFiles<'a>> {
-        let crates = CrateFiles::find(kept, |_| true)?;
+        let crates = CrateFiles::find(kept, vec![kept.join(UNITS)])?;
         let about = fs::read_to_string(kept.join(ABOUT)).context("it has no description")?;
         ensure!(
             about == crates.about(&crates.key(&self.compiler)?),
@@ -136,15 +132,8 @@ impl Cache {
 }
 
 impl<'a> CrateFiles<'a> {
-    /// Finds the files of all crates whose hash is wanted.
-    fn find(folder: &'a Path, is_wanted: impl Fn(&str) -> bool) -> Result<CrateFiles<'a>> {
-        let mut paths = Vec::new();
-        for part in PARTS {
-            paths.extend(entries(&folder.join(part))?);
-        }
-        paths.retain(|path| {
-            path.file_name().and_then(OsStr::to_str).and_then(hash_in).is_some_and(&is_wanted)
-        });
+    /// Finds all files below `paths`, which are in `folder`.
+    fn find(folder: &'a Path, mut paths: Vec<PathBuf>) -> Result<CrateFiles<'a>> {
         let (mut files, mut bytes) = (Vec::new(), 0);
         while let Some(path) = paths.pop() {
             let metadata = fs::metadata(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -176,16 +165,17 @@ impl<'a> CrateFiles<'a> {
     }
 
     fn amount(&self) -> Amount {
-        let names: BTreeSet<&str> = self.fingerprints().filter_map(|(name, _)| crate_in(name)).collect();
+        let names: BTreeSet<&str> =
+            self.fingerprints().filter_map(|(name, _)| name.split('/').next()).collect();
         Amount { crates: names.len(), bytes: self.bytes }
     }
 
-    /// Returns the name and path of each cargo fingerprint file. A name looks like `serde-0123456789abcdef/lib-serde.json`.
+    /// Returns the name and path of each cargo fingerprint file. A name looks like `serde/HASH/fingerprint/lib-serde.json`.
     fn fingerprints(&self) -> impl Iterator<Item = (&str, &Path)> {
-        let folder = self.folder.join(FINGERPRINTS);
+        let folder = self.folder.join(UNITS);
         self.files.iter().filter_map(move |file| {
             let name = file.strip_prefix(&folder).ok()?.to_str()?;
-            name.ends_with(".json").then_some((name, file.as_path()))
+            (name.contains("/fingerprint/") && name.ends_with(".json")).then_some((name, file.as_path()))
         })
     }
 
@@ -204,12 +194,6 @@ impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} compiled crates ({} MB)", self.crates, self.bytes / 1_000_000)
     }
-}
-
-/// Returns the crate name from the name of a fingerprint file.
-fn crate_in(name: &str) -> Option<&str> {
-    let (unit, _) = name.split_once('/')?;
-    unit.rsplit_once('-').map(|(name, _)| name)
 }
 
 /// Copies a file and its modification time, which cargo uses to detect outdated files.
@@ -252,14 +236,14 @@ mod tests {
     use super::*;
 
     const DEPENDENCY: [&str; 5] = [
-        ".fingerprint/serde-0123456789abcdef/lib-serde.json",
-        ".fingerprint/serde-00112233445566ff/run-build-script-build-script-build.json",
-        "build/serde-00112233445566ff/out/private.rs",
-        "deps/libserde-0123456789abcdef.rlib",
-        "deps/serde-0123456789abcdef.d",
+        "build/serde/11/fingerprint/lib-serde.json",
+        "build/serde/22/fingerprint/run-build-script-build-script-build.json",
+        "build/serde/22/out/private.rs",
+        "build/serde/11/out/libserde-11.rlib",
+        "build/serde/11/out/serde-11.d",
     ];
     const OWN: [&str; 2] =
-        [".fingerprint/tartand-fedcba9876543210/lib-tartand.json", "deps/libtartand-fedcba9876543210.rlib"];
+        ["build/tartand/33/fingerprint/lib-tartand.json", "build/tartand/33/out/libtartand-33.rlib"];
 
     /// Returns a fixed timestamp with nanoseconds, to check that copies keep the full precision.
     fn earlier() -> SystemTime {
@@ -281,8 +265,8 @@ mod tests {
     }
 
     fn keep(cache: &Cache, debug: &Path) -> Result<Option<Amount>> {
-        let hashes = ["0123456789abcdef", "00112233445566ff"].map(str::to_owned);
-        cache.keep(debug, &BTreeSet::from(hashes))
+        let units = ["build/serde/11", "build/serde/22"].map(|unit| debug.join(unit));
+        cache.keep(debug, &BTreeSet::from(units))
     }
 
     #[test]
@@ -329,13 +313,15 @@ mod tests {
         build(&built, "22");
         // Simulate the leftovers of a killed run.
         let restored = folder.path().join("b/debug");
-        for unfinished in [cache.folder.join("kept.new/deps"), folder.path().join("b/debug.new/deps")] {
+        for unfinished in
+            [cache.folder.join("kept.new/build/serde/44"), folder.path().join("b/debug.new/build/serde/44")]
+        {
             fs::create_dir_all(&unfinished).unwrap();
-            fs::write(unfinished.join("libserde-1111111111111111.rlib"), "half").unwrap();
+            fs::write(unfinished.join("libserde-44.rlib"), "half").unwrap();
         }
         assert_eq!(keep(&cache, &built).unwrap(), Some(Amount { crates: 1, bytes: 10 }));
         assert_eq!(cache.restore(&restored).unwrap(), Some(Amount { crates: 1, bytes: 10 }));
-        assert_eq!(entries(&restored.join("deps")).unwrap().len(), 2);
+        assert_eq!(entries(&restored.join("build/serde")).unwrap().len(), 2);
         assert!(!cache.folder.join("kept.new").exists() && !folder.path().join("b/debug.new").exists());
     }
 

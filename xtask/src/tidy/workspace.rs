@@ -76,7 +76,7 @@ impl Package {
     /// Returns the layer that contains the package's directory, if any.
     pub(crate) fn layer(&self) -> Option<Layer> {
         let folder = self.folder.as_deref()?;
-        match folder.split_once('/').map_or((folder, ""), |parts| parts) {
+        match folder.split_once('/').unwrap_or((folder, "")) {
             ("xtask", "") => Some(Layer::Xtask),
             ("core", path) if is_one_folder(path) => Some(Layer::Core),
             ("io", path) if is_one_folder(path) => Some(Layer::Io),

@@ -88,7 +88,8 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
         Err(error) => {
             if outcome != Uninstalled::default() {
                 outcome.failed.push(format!("the agent: {error:#}"));
-                print_outcome(shared, &outcome)?;
+                // The error determines the exit code.
+                let _ = print_outcome(shared, &outcome)?;
             }
             return Err(error);
         }

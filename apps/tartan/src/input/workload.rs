@@ -87,7 +87,7 @@ impl Workload {
         let spec = PodSpec { containers, init_containers, service_account_name };
         let status = PodStatus::default();
         let pod = Pod { api_version: CoreVersion::V1, kind: PodKind::Pod, metadata, spec, status };
-        Some(pod).filter(|_| host_network != Some(true))
+        (host_network != Some(true)).then_some(pod)
     }
 }
 

@@ -86,8 +86,8 @@ impl Export {
         let mut file =
             OpenOptions::new().read(true).append(true).create(true).mode(0o640).open(&self.path)?;
         // A full disk or a crash may have left half a line.
-        let mut last = [b'\n'];
-        if file.seek(SeekFrom::End(-1)).is_ok() && file.read(&mut last).is_ok() && last != [b'\n'] {
+        let mut last = *b"\n";
+        if file.seek(SeekFrom::End(-1)).is_ok() && file.read(&mut last).is_ok() && last != *b"\n" {
             file.write_all(b"\n")?;
         }
         file.write_all(lines)

@@ -305,7 +305,7 @@ impl<K: NodeKernel> KernelSync<K> {
     pub(crate) fn settle_fast_path(&mut self, world: &World, may_encapsulate: bool, now: Instant) {
         self.view.fast_path.allow_encapsulation(may_encapsulate);
         if self.is_cleared || world.local.in_sync() {
-            self.view.fast_path.settle(&mut self.kernel, Some(world).filter(|_| !self.is_cleared), now);
+            self.view.fast_path.settle(&mut self.kernel, (!self.is_cleared).then_some(world), now);
         }
     }
 

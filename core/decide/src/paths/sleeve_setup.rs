@@ -109,7 +109,7 @@ fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
     let is_hidden = |node: &Node| has_nat && node.nat(underlay.family).is_some_and(|nat| !nat.is_forwarded);
     let is_vxlan_encrypted =
         paths::is_encrypted_to(world, peer) && end.key.is_some() && !world.networks.vxlan_ports().is_empty();
-    let ipsec_from = Some(underlay.local).filter(|_| is_vxlan_encrypted && !has_nat);
+    let ipsec_from = (is_vxlan_encrypted && !has_nat).then_some(underlay.local);
     let networks = world.networks.names();
     let fails = |path| world.peers.path_state(peer, path).fault.is_some();
     let steered = world.gateways.steering().steered.iter();

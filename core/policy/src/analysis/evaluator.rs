@@ -158,7 +158,7 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
             let class = ClassKey {
                 is_pod: self.is_pod(other),
                 matches: matches.collect(),
-                unique_group: Some(other).filter(|_| occupants.len() != 1 || port_lists.len() > 1),
+                unique_group: (occupants.len() != 1 || port_lists.len() > 1).then_some(other),
                 names: ports,
             };
             let next = representatives.len();

@@ -109,7 +109,7 @@ impl<'a> Groups<'a> {
                     .flatten()
                     .map(move |it| survey.rulebook.address_signature(it))
             });
-            let key = (traits.collect(), Some(name).filter(|_| kind == Kind::Node));
+            let key = (traits.collect(), (kind == Kind::Node).then_some(name));
             let next = numbers.len();
             let number = *numbers.entry(key).or_insert(next);
             let member = Member { name, addresses };

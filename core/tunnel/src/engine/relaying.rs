@@ -94,7 +94,7 @@ impl Engine {
         // If the sender is this node's own relay, the direct path is the only one left, even if it is lossy.
         let next = match peer.relay().and_then(|relay| self.position(&relay)).filter(|relay| *relay != from) {
             Some(relay) => relay,
-            None => Some(at).filter(|_| peer.path.is_alive() != Some(false))?,
+            None => (peer.path.is_alive() != Some(false)).then_some(at)?,
         };
         let next = self.peers.get(next).filter(|_| next != from)?;
         (node_number(&next.id) != header.source).then(|| next.straight().to)

@@ -161,7 +161,7 @@ fn no_relay_is_used_if_disabled_or_unsupported() {
         let mut net = Net::new(3, &[(0, 2)], false);
         net.configure(|_, of, peer| {
             peer.may_relay = is_known;
-            peer.unreachable = Some(Vec::new()).filter(|_| is_known && of != 1);
+            peer.unreachable = (is_known && of != 1).then_some(Vec::new());
         });
         net.run(5 * SECOND);
         assert!(net.relay(0, 2).is_none());

@@ -58,9 +58,9 @@ fn both_ends_discover_the_path_mtu() {
             line.seal(cipher, 1, None);
         }
         line.settle();
-        for end in 0..2 {
+        for (end, node) in line.nodes.iter().enumerate() {
             let peer = node_id(1 - end);
-            assert_eq!(line.nodes[end].events, [Event::Alive(peer), Event::PathMtu(peer, largest)]);
+            assert_eq!(node.events, [Event::Alive(peer), Event::PathMtu(peer, largest)]);
         }
     }
 }

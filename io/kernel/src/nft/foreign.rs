@@ -395,7 +395,8 @@ fn parse_comparison(loaded: RegisterValue, op: u32, value: &[u8]) -> Option<Test
         RegisterValue::Protocol if wanted => Test::Protocol(*value.first()?),
         RegisterValue::DestinationPort if wanted => {
             let port = u16::from_be_bytes(*value.first_chunk()?);
-            Test::DestinationPorts(vec![port..=port])
+            let ports = port..=port;
+            Test::DestinationPorts(vec![ports])
         }
         RegisterValue::DestinationType if wanted && value == u32::from(libc::RTN_LOCAL).to_ne_bytes() => {
             Test::ToThisHost

@@ -40,7 +40,8 @@ pub(super) fn test(name: &str, revision: u32, info: &[u8]) -> Option<Test> {
         ("tcp" | "udp", 0)
             if (word(0)?, word(2)?) == (0, u16::MAX) && is_zero(8, if name == "tcp" { 12 } else { 9 }) =>
         {
-            Some(Test::DestinationPorts(vec![word(4)?..=word(6)?]))
+            let ports = word(4)?..=word(6)?;
+            Some(Test::DestinationPorts(vec![ports]))
         }
         ("multiport", 1)
             if info.first() == Some(&BY_DESTINATION) && info.get(2 + 3 * MAX_PORTS) == Some(&0) =>

@@ -214,6 +214,7 @@ fn refuse(refusal: &Refusal, message: &str) -> Response<Body> {
     response
 }
 
+#[expect(deprecated, reason = "all of Tartan's TLS uses ring, which has no post-quantum key exchange")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }

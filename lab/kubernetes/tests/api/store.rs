@@ -9,26 +9,19 @@ use tartan_kubernetes::{Agents, programs, run};
 
 use crate::stage::{on_1_20, on_newest};
 
-/// The test binaries to run: name, main source file, and the modules whose tests can also run against a real API server.
+/// The test binaries to run: package, name, and the modules whose tests can also run against a real API server.
 const PROGRAMS: [(&str, &str, &[&str]); 2] = [
-    ("kube", "io/store-kube/tests/kube/main.rs", &["changes::", "writes::"]),
-    ("tartand_integration", "apps/tartand/tests/integration/main.rs", &["kube::anywhere::"]),
+    ("tartan-store-kube", "kube", &["changes::", "writes::"]),
+    ("tartand", "tartand_integration", &["kube::anywhere::"]),
 ];
 /// The environment variable with the kubeconfig path of a cluster in which the tests may create any object.
 const CLUSTER: &str = "TARTAN_TEST_KUBECONFIG";
 
-/// Returns the path of the most recently built test binary with this name and source file.
-fn program(name: &str, source: &str) -> PathBuf {
-    let begin = format!("{name}-");
-    let files = fs::read_dir(programs().unwrap().join("deps")).unwrap();
-    // Cargo writes a `.d` file next to each binary, which lists the binary's source files.
-    let is_it = |path: &PathBuf| {
-        let name = path.file_name().unwrap().to_string_lossy();
-        let is_list = name.starts_with(&begin) && name.ends_with(".d");
-        is_list && fs::read_to_string(path).unwrap().contains(source)
-    };
-    let lists = files.map(|file| file.unwrap().path()).filter(is_it);
-    let programs = lists.map(|list| list.with_extension("")).filter(|program| program.is_file());
+/// Returns the path of the package's most recently built test binary with this name.
+fn program(package: &str, name: &str) -> PathBuf {
+    let units = fs::read_dir(programs().unwrap().join("build").join(package)).unwrap();
+    let binary = |unit: fs::DirEntry| unit.path().join(format!("out/{name}-{}", unit.file_name().display()));
+    let programs = units.map(|unit| binary(unit.unwrap())).filter(|program| program.is_file());
     let newest = programs.max_by_key(|program| program.metadata().unwrap().modified().unwrap());
     newest.expect("build it first: cargo test --no-run --workspace")
 }
@@ -36,12 +29,12 @@ fn program(name: &str, source: &str) -> PathBuf {
 /// Runs the tests of each binary in `PROGRAMS` against the lab's API server.
 fn run_test_binaries(agents: &Agents) {
     let config = agents.control().folder().join("admin.conf");
-    for (name, source, modules) in PROGRAMS {
+    for (package, name, modules) in PROGRAMS {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &agents.name().netns("control")]);
-        command.arg(program(name, source)).args(modules).arg("--nocapture").env(CLUSTER, &config);
+        command.arg(program(package, name)).args(modules).arg("--nocapture").env(CLUSTER, &config);
         let output = run(&mut command).unwrap();
-        assert!(!output.contains("running 0 tests"), "{source} has no tests in {modules:?}");
+        assert!(!output.contains("running 0 tests"), "{name} has no tests in {modules:?}");
     }
 }
 

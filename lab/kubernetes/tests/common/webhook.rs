@@ -29,6 +29,10 @@ impl Webhook {
     pub(crate) fn new(namespace: &str, service: &str) -> Webhook {
         let identity = rcgen::generate_simple_self_signed([format!("{service}.{namespace}.svc")]).unwrap();
         let key = PrivateKeyDer::try_from(identity.signing_key.serialize_der()).unwrap();
+        #[expect(
+            deprecated,
+            reason = "all of Tartan's TLS uses ring, which has no post-quantum key exchange"
+        )]
         let config = ServerConfig::builder().with_no_client_auth();
         let config = Arc::new(config.with_single_cert(vec![identity.cert.der().clone()], key).unwrap());
         let encode = ["-c", r#"printf %s "$0" | base64 -w 0"#, &identity.cert.pem()];

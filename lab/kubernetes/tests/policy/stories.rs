@@ -73,7 +73,7 @@ fn run_story(stage: &Stage, story: &Case) -> Vec<String> {
         // Each pod and namespace starts with a single label, whose value is its own name.
         let own = match of {
             Labelled::Pod(name) => name.split_once('/').map(|(_, name)| name).filter(|_| key == "pod"),
-            Labelled::Namespace(name) => Some(name.as_str()).filter(|_| key == "ns"),
+            Labelled::Namespace(name) => (key == "ns").then_some(name.as_str()),
         };
         stage.label(of, key, own);
     }

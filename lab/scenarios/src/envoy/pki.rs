@@ -60,6 +60,10 @@ impl Pki {
         roots.add(self.authority.der().clone()).expect("an authority");
         let certificate = CertificateDer::from_pem_file(self.path(file, "crt")).expect("a certificate");
         let key = PrivateKeyDer::from_pem_file(self.path(file, "key")).expect("a key");
+        #[expect(
+            deprecated,
+            reason = "all of Tartan's TLS uses ring, which has no post-quantum key exchange"
+        )]
         let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .expect("versions of TLS")

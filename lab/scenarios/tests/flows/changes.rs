@@ -16,7 +16,7 @@ use crate::testbed::{PORT, TIMEOUT, Testbed, flows, flush_conntrack, set, tartan
 #[track_caller]
 fn assert_records(lab: &Lab, expected: &Value) {
     let row = |flow: &Value| {
-        let bytes = Some(&flow["bytes_sent"]).filter(|_| flow["verdict"] == "allowed");
+        let bytes = (flow["verdict"] == "allowed").then_some(&flow["bytes_sent"]);
         json!([flow["source"]["pod"], flow["destination"]["pod"], flow["verdict"], bytes])
     };
     let records = || flows(lab, &["--port", &PORT.to_string()]).iter().map(row).collect::<Value>();

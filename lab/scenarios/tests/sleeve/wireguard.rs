@@ -66,7 +66,7 @@ fn wg(lab: &Lab, node: &str, words: &[&str]) -> String {
 fn shown_peer(lab: &Lab, node: &str) -> Option<(String, BTreeSet<String>)> {
     let text = wg(lab, node, &["show", "tartan-wg", "allowed-ips"]);
     let mut words = text.split_whitespace().map(str::to_owned);
-    Some((words.next()?, words.collect())).filter(|_| text.lines().count() == 1)
+    (text.lines().count() == 1).then_some((words.next()?, words.collect()))
 }
 
 /// Waits until `wg` on `n1` lists `n2` with its key, its blocks and its address.

@@ -38,9 +38,8 @@ fn changes_on_both_sides_survive_a_long_partition() {
             }
             mesh.heal();
             mesh.run(120 * SECOND);
-            for node in 0..sides.len() {
-                let keys: Vec<&str> =
-                    mesh.nodes[node].mesh().records("policy/").map(|(key, _)| key).collect();
+            for (node, member) in mesh.nodes.iter().enumerate() {
+                let keys: Vec<&str> = member.mesh().records("policy/").map(|(key, _)| key).collect();
                 assert_eq!(keys, ["policy/a/x", "policy/a/y", "policy/a/z"], "{sides:?} {restarts} {node}");
             }
         }

@@ -82,7 +82,7 @@ impl Welcome {
 
 fn encode(kind: u8, message: &impl Serialize) -> Vec<u8> {
     // Serializing numbers and strings cannot fail.
-    let body = postcard::to_stdvec(message).unwrap_or_default();
+    let body = postcard::to_vec(message).unwrap_or_default();
     [[kind, VERSION].as_slice(), &body].concat()
 }
 

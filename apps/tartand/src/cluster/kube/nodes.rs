@@ -243,7 +243,7 @@ impl Nodes {
         let is_former =
             |block: &AddressBlock| self.is_own(block.spec.node_name.as_str()) && block.spec.node != id;
         let former = block.filter(is_former);
-        (Some(update).filter(|_| former.is_none()), former)
+        (former.is_none().then_some(update), former)
     }
 
     /// Records another node's NodeEndpoints object, which lists its pods' interfaces, or the object's deletion.

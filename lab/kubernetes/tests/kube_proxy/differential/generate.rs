@@ -140,8 +140,7 @@ impl Generator<'_> {
         let mut endpoints = [Vec::new(), Vec::new()];
         let usual = self.pick(&[None, None, Some(CONDITIONS[0]), Some(CONDITIONS[4])]);
         for pod in self.pods {
-            let [ready, serving, terminating] =
-                Some(self.pick(&CONDITIONS)).filter(|_| usual.is_none()).or(usual).unwrap();
+            let [ready, serving, terminating] = usual.unwrap_or(self.pick(&CONDITIONS));
             let address = pod.addresses.iter().find(|it| it.is_ipv4() == (family == "IPv4")).unwrap();
             let mut endpoint = json!({
                 "addresses": [address], "nodeName": pod.node,

@@ -2,15 +2,14 @@
 //!
 //! Every type deserializes from [`AnyDeserializer`], and every format uses only [`AnySeed`] and [`ContentVisitor`].
 //! Values and errors are the same as with direct deserialization. The crate `erased-serde` is not used because it
-//! converts errors to text, which loses their line and column in YAML. Limits: formats must be human-readable, and
-//! integers have at most 64 bits.
+//! converts errors to text, which loses their line and column in YAML. Limits: formats must be human-readable,
+//! integers of more than 64 bits become floats, and untagged and flattened values lose their YAML tags.
 
 mod fault;
 mod format;
 #[cfg(test)]
 mod tests;
 
-use std::any::type_name;
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -21,7 +20,7 @@ use serde::{Deserialize, Deserializer};
 
 use fault::{Fault, Names};
 pub(crate) use format::AnySeed;
-use format::{Buffer, ContentVisitor, FormatPart};
+use format::{ContentVisitor, FormatPart};
 
 /// Deserializes a value of any type through trait objects.
 pub(crate) fn read<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
@@ -120,8 +119,6 @@ macro_rules! typed_methods {
         /// A type-erased `Deserializer`. Only one method can be called, once.
         trait ErasedDeserializer<'de> {
             fn deserialize_any(&mut self, visitor: &mut dyn ErasedVisitor<'de>) -> Result<(), Fault>;
-            /// Like `deserialize_any`, but for the visitor with which Serde buffers untagged and flattened values.
-            fn deserialize_buffer(&mut self, visitor: &mut dyn ErasedVisitor<'de>) -> Result<(), Fault>;
             $(fn $method(
                 &mut self,
                 $($argument: $type,)*
@@ -132,15 +129,10 @@ macro_rules! typed_methods {
         impl<'de, D: Deserializer<'de>> ErasedDeserializer<'de> for FormatPart<Option<D>, D::Error> {
             fn deserialize_any(&mut self, visitor: &mut dyn ErasedVisitor<'de>) -> Result<(), Fault> {
                 let from = present(self.part.take())?;
-                let read = from.deserialize_any(ContentVisitor::<()>::new(visitor));
+                let read = from.deserialize_any(ContentVisitor::new(visitor));
                 self.keep(read)
             }
 
-            fn deserialize_buffer(&mut self, visitor: &mut dyn ErasedVisitor<'de>) -> Result<(), Fault> {
-                let from = present(self.part.take())?;
-                let read = from.deserialize_any(ContentVisitor::<Buffer>::new(visitor));
-                self.keep(read)
-            }
 
             $(fn $method(
                 &mut self,
@@ -148,7 +140,7 @@ macro_rules! typed_methods {
                 visitor: &mut dyn ErasedVisitor<'de>,
             ) -> Result<(), Fault> {
                 let from = present(self.part.take())?;
-                let read = from.$method($($argument,)* ContentVisitor::<()>::new(visitor));
+                let read = from.$method($($argument,)* ContentVisitor::new(visitor));
                 self.keep(read)
             })*
         }
@@ -158,11 +150,7 @@ macro_rules! typed_methods {
 
             fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
                 let mut slot = VisitorSlot::new(visitor, any);
-                if is_buffer::<V>() {
-                    self.0.deserialize_buffer(&mut slot)?;
-                } else {
-                    self.0.deserialize_any(&mut slot)?;
-                }
+                self.0.deserialize_any(&mut slot)?;
                 present(slot.value)
             }
 
@@ -208,11 +196,6 @@ typed_methods! {
     deserialize_enum(name: &'static str, variants: Names) variant;
     deserialize_identifier() text;
     deserialize_ignored_any() any;
-}
-
-/// Returns true if `V` is the visitor with which Serde buffers untagged and flattened values.
-fn is_buffer<V>() -> bool {
-    type_name::<V>().starts_with("serde::private::de::content::ContentVisitor")
 }
 
 /// A function that passes a parsed value to a visitor. It is compiled for every type, so most methods use a small one

@@ -91,6 +91,13 @@ impl FromNumber for NumberOrText {
     }
 
     fn from_text<E: Error>(text: &str) -> Result<NumberOrText, E> {
+        // Kubernetes reads `0080`, which is no octal number, as 80. The YAML parser passes it as text.
+        if text.starts_with('0')
+            && text.contains(['8', '9'])
+            && let Ok(number) = text.parse()
+        {
+            return Ok(NumberOrText::Number(number));
+        }
         Ok(NumberOrText::Text(text.into()))
     }
 }

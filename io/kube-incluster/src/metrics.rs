@@ -126,12 +126,14 @@ impl MetricsServer {
 /// Returns a TLS configuration with a new self-signed certificate. As with other Kubernetes components, clients trust the
 /// server because of its network address, not because of a CA.
 fn self_signed_config(address: SocketAddr) -> Result<ServerConfig, AnyError> {
-    let made = rcgen::generate_simple_self_signed(vec![address.ip().to_string()])?;
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    // Every TLS client supports P-256. Envoy, for example, does not offer P-384 by default.
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let certificate = rcgen::CertificateParams::new([address.ip().to_string()])?.self_signed(&key)?;
+    let key = PrivatePkcs8KeyDer::from(key.serialize_der());
     #[expect(deprecated, reason = "all of Tartan's TLS uses ring, which has no post-quantum key exchange")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(config.with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key.into())?)
+    Ok(config.with_no_client_auth().with_single_cert(vec![certificate.der().clone()], key.into())?)
 }
 
 async fn serve(stream: TcpStream, tls: TlsAcceptor, state: Arc<State>) -> Result<(), AnyError> {

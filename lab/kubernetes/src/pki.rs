@@ -28,7 +28,10 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.distinguished_name = name("tartan-lab", None);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Ok(Authority(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?))
+        Ok(Authority(CertifiedIssuer::self_signed(
+            params,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+        )?))
     }
 
     /// Writes the CA certificate into `folder`.
@@ -38,7 +41,7 @@ impl Authority {
 
     /// Issues a certificate for `subject`, and writes `FILE.crt` and `FILE.key`.
     pub(crate) fn issue(&self, folder: &Path, file: &str, subject: Subject<'_>) -> Result<()> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::new(subject.alt_names)?;
         params.distinguished_name = name(subject.user, subject.group);
         let certificate = params.signed_by(&key, &self.0)?;
@@ -63,7 +66,7 @@ impl Authority {
 
 /// Writes the key pair that signs and verifies service account tokens.
 pub(crate) fn write_token_keys(folder: &Path) -> Result<()> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     write(&folder.join("accounts.key"), &key.serialize_pem())?;
     write(&folder.join("accounts.pub"), &key.public_key_pem())
 }

@@ -370,7 +370,7 @@ fn nothing_is_sent_when_any_file_has_an_error() {
     let ran = agent.tartan(&words);
     assert_eq!((ran.code, ran.stdout.as_str()), (2, ""));
     insta::assert_snapshot!(ran.stderr, @r#"
-        error: bad/1.yaml:6:3: unknown field `colour`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, authentication, wireguardFallback, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds, lookupRenewal, announceOnAllInterfaces, dockerUserRules, ignorePodCIDRs, missingPolicyTypes
+        error: bad/1.yaml:6:3: unknown field `colour`, expected one of `preset`, `pools`, `fabric`, `paths`, `attachment`, `vxlan`, `bgp`, `masquerade`, `masqueradeExempt`, `mtu`, `policy`, `egressToNode`, `encryption`, `authentication`, `wireguardFallback`, `serviceMesh`, `fastPath`, `flowLog`, `nodeSourceAddress`, `services`, `serviceRanges`, `trustedResolvers`, `lookupGraceSeconds`, `lookupRenewal`, `announceOnAllInterfaces`, `dockerUserRules`, `ignorePodCIDRs`, `missingPolicyTypes`
         bad/2.yaml:7:1: kind "Banana" is not known; this release supports ClusterNetwork, NetworkPolicy, Namespace, Pod, ServiceAccount, BGPConfiguration, BGPPeer, BGPFilter, Node, IPPool, IPReservation, IPAMConfiguration, EgressGateway, NetworkPolicy.projectcalico.org, GlobalNetworkPolicy, StagedNetworkPolicy, StagedGlobalNetworkPolicy, StagedKubernetesNetworkPolicy, Tier, NetworkSet, GlobalNetworkSet, HostEndpoint, Profile, ClusterNetworkPolicy, AdminNetworkPolicy, BaselineAdminNetworkPolicy, Service, FelixConfiguration, KubeControllersConfiguration, AuthorizationPolicy
         bad/3.yaml:1:7: expected a string
         bad/4.json:3: invalid UTF-8

@@ -1,7 +1,6 @@
 //! The adapters that data formats use: one seed and one visitor for all types.
 
 use std::fmt;
-use std::marker::PhantomData;
 
 use serde::Deserializer;
 use serde::de::{DeserializeSeed, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor};
@@ -9,18 +8,14 @@ use serde::de::{DeserializeSeed, EnumAccess, Error, MapAccess, SeqAccess, Varian
 use super::fault::{Fault, Names};
 use super::{Content, ErasedEnum, ErasedMap, ErasedSeed, ErasedSeq, ErasedVisitor, present};
 
-pub(super) use private::de::Buffer;
-
 /// The only `DeserializeSeed` that formats receive, whatever the target type.
 pub(crate) struct AnySeed<'a, 'de> {
     pub(super) seed: &'a mut dyn ErasedSeed<'de>,
 }
 
-/// The only `Visitor` that formats receive. `M` is [`Buffer`] if the wrapped visitor is Serde's buffer for untagged and
-/// flattened values.
-pub(super) struct ContentVisitor<'a, 'de, M> {
+/// The only `Visitor` that formats receive.
+pub(super) struct ContentVisitor<'a, 'de> {
     visitor: &'a mut dyn ErasedVisitor<'de>,
-    marker: PhantomData<M>,
 }
 
 /// Wraps a format's `Deserializer`, `SeqAccess`, `MapAccess` or `EnumAccess`. It stores the format's error, with line
@@ -28,16 +23,6 @@ pub(super) struct ContentVisitor<'a, 'de, M> {
 pub(super) struct FormatPart<T, E> {
     pub(super) part: T,
     error: Option<E>,
-}
-
-mod private {
-    pub(super) mod de {
-        /// Marks the visitor with which Serde buffers untagged and flattened values.
-        ///
-        /// `serde-saphyr` passes a tagged value (`!tag value`) to this visitor as a map. It recognizes the visitor by
-        /// its type name, which must be `ContentVisitor` and contain `::private::de::`.
-        pub(in crate::erased) enum Buffer {}
-    }
 }
 
 impl<T, E: Error> FormatPart<T, E> {
@@ -70,9 +55,9 @@ impl<'de> DeserializeSeed<'de> for AnySeed<'_, 'de> {
     }
 }
 
-impl<'a, 'de, M> ContentVisitor<'a, 'de, M> {
+impl<'a, 'de> ContentVisitor<'a, 'de> {
     pub(super) fn new(visitor: &'a mut dyn ErasedVisitor<'de>) -> Self {
-        ContentVisitor { visitor, marker: PhantomData }
+        ContentVisitor { visitor }
     }
 
     fn pass<E: Error>(self, content: Content<'_, 'de>) -> Result<(), E> {
@@ -81,7 +66,7 @@ impl<'a, 'de, M> ContentVisitor<'a, 'de, M> {
 }
 
 /// Serde's default methods forward smaller numbers, characters and owned bytes to the methods below.
-impl<'de, M> Visitor<'de> for ContentVisitor<'_, 'de, M> {
+impl<'de> Visitor<'de> for ContentVisitor<'_, 'de> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -98,6 +83,14 @@ impl<'de, M> Visitor<'de> for ContentVisitor<'_, 'de, M> {
 
     fn visit_u64<E: Error>(self, number: u64) -> Result<(), E> {
         self.pass(Content::Unsigned(number))
+    }
+
+    fn visit_i128<E: Error>(self, number: i128) -> Result<(), E> {
+        self.pass(Content::Float(number as f64))
+    }
+
+    fn visit_u128<E: Error>(self, number: u128) -> Result<(), E> {
+        self.pass(Content::Float(number as f64))
     }
 
     fn visit_f64<E: Error>(self, number: f64) -> Result<(), E> {
@@ -197,13 +190,13 @@ impl<'de, A: EnumAccess<'de>> ErasedEnum<'de> for FormatPart<(Option<A>, Option<
     }
 
     fn tuple(&mut self, length: usize, visitor: &mut dyn ErasedVisitor<'de>) -> Result<(), Fault> {
-        let visitor = ContentVisitor::<()>::new(visitor);
+        let visitor = ContentVisitor::new(visitor);
         let read = present(self.part.1.take())?.tuple_variant(length, visitor);
         self.keep(read)
     }
 
     fn fields(&mut self, fields: Names, visitor: &mut dyn ErasedVisitor<'de>) -> Result<(), Fault> {
-        let visitor = ContentVisitor::<()>::new(visitor);
+        let visitor = ContentVisitor::new(visitor);
         let read = present(self.part.1.take())?.struct_variant(fields, visitor);
         self.keep(read)
     }

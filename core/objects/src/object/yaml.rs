@@ -9,11 +9,12 @@ use serde_json::Value;
 use crate::erased::{AnySeed, read_by};
 
 /// Returns parser options that match Kubernetes: `0120` is octal for 80, and non-finite floats such as `1e999` are
-/// strings.
+/// strings. Numbers and booleans may also be quoted.
 pub fn options() -> serde_saphyr::Options {
     serde_saphyr::options! {
         with_snippet: false,
         legacy_octal_numbers: true,
+        coerce_quoted_scalars: true,
         non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::AsString,
     }
 }

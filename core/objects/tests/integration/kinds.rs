@@ -31,26 +31,26 @@ fn invalid_selectors_are_rejected() {
     assert_snapshot!(refused_policy("  podSelector:\n    matchLabels:\n      app: [web]"), @"p.yaml:7:12: expected a string");
     assert_snapshot!(refused_policy("  podSelector:\n    matchLabels:\n      -app: web"), @r#"p.yaml:7:7: "-app" is not a valid label key: use 1 to 63 letters, digits, `-`, `_` and `.`, beginning and ending with a letter or digit, optionally prefixed by a DNS name and a slash"#);
     assert_snapshot!(refused_policy("  podSelector:\n    matchLabels:\n      app: w b"), @r#"p.yaml:7:12: "w b" is not a valid label value: use at most 63 letters, digits, `-`, `_` and `.`, beginning and ending with a letter or digit"#);
-    assert_snapshot!(refused_policy("  podSelector:\n    matchExpression: []"), @"p.yaml:6:5: unknown field `matchExpression`, expected one of matchLabels, matchExpressions");
-    assert_snapshot!(refused_policy("  podSelector:\n    matchExpressions:\n    - {key: app, operator: Is}"), @"p.yaml:7:28: unknown variant `Is`, expected one of In, NotIn, Exists, DoesNotExist");
+    assert_snapshot!(refused_policy("  podSelector:\n    matchExpression: []"), @"p.yaml:6:5: unknown field `matchExpression`, expected `matchLabels` or `matchExpressions`");
+    assert_snapshot!(refused_policy("  podSelector:\n    matchExpressions:\n    - {key: app, operator: Is}"), @"p.yaml:7:28: unknown variant `Is`, expected one of `In`, `NotIn`, `Exists`, `DoesNotExist`");
     assert_snapshot!(refused_policy("  podSelector:\n    matchExpressions:\n    - {key: app, operator: In}"), @"p.yaml:7:7: In needs at least one value");
     assert_snapshot!(refused_policy("  podSelector:\n    matchExpressions:\n    - {key: app, operator: Exists, values: [a]}"), @"p.yaml:7:7: Exists takes no values");
 }
 
 #[test]
 fn invalid_policies_are_rejected() {
-    assert_snapshot!(refused_policy("  podSelectr: {}"), @"p.yaml:5:3: unknown field `podSelectr`, expected one of podSelector, policyTypes, ingress, egress");
-    assert_snapshot!(refused_policy("  ingress:\n  - form: []"), @"p.yaml:6:5: unknown field `form`, expected one of from, ports");
+    assert_snapshot!(refused_policy("  podSelectr: {}"), @"p.yaml:5:3: unknown field `podSelectr`, expected one of `podSelector`, `policyTypes`, `ingress`, `egress`");
+    assert_snapshot!(refused_policy("  ingress:\n  - form: []"), @"p.yaml:6:5: unknown field `form`, expected `from` or `ports`");
     assert_snapshot!(refused_policy("  ingress:\n  - from:\n    - {}"), @"p.yaml:7:7: a peer must have either ipBlock or selectors (podSelector, namespaceSelector or both)");
     assert_snapshot!(refused_policy("  ingress:\n  - ports:\n    - {port: 90, endPort: 80}"), @"p.yaml:7:7: endPort 80 is below port 90");
     assert_snapshot!(refused_policy("  ingress:\n  - ports:\n    - {port: 70000}"), @"p.yaml:7:7: 70000 is not a port: use 1 to 65535, or a name of at most 15 lowercase letters, digits and single `-`");
-    assert_snapshot!(refused_policy("  ingress:\n  - ports:\n    - {port: 80, protocol: ICMP}"), @"p.yaml:7:28: unknown variant `ICMP`, expected one of TCP, UDP, SCTP");
+    assert_snapshot!(refused_policy("  ingress:\n  - ports:\n    - {port: 80, protocol: ICMP}"), @"p.yaml:7:28: unknown variant `ICMP`, expected one of `TCP`, `UDP`, `SCTP`");
     assert_snapshot!(refused_policy("  egress:\n  - to:\n    - ipBlock: {cidr: 10.0.0.0/8, except: [\"fd00::/64\"]}"), @"p.yaml:7:16: except fd00::/64 is not within 10.0.0.0/8");
     assert_snapshot!(refused_policy("  egress:\n  - to:\n    - ipBlock: {cidr: 10.0.0.0/33}"), @r#"p.yaml:7:23: "10.0.0.0/33" is not an address range: write ADDRESS/LENGTH, as in 10.244.0.0/16 or fd00:10:244::/56"#);
-    assert_snapshot!(refused_policy("  policyTypes: [Both]"), @"p.yaml:5:17: unknown variant `Both`, expected one of Ingress, Egress");
-    assert_snapshot!(refused(&format!("{POLICY}spce: {{}}\n")), @"p.yaml:4:1: unknown field `spce`, expected one of apiVersion, kind, metadata, spec, status");
-    assert_snapshot!(refused(&POLICY.replace("networking.k8s.io/v1", "networking.k8s.io/v2")), @"p.yaml:1:13: unknown variant `networking.k8s.io/v2`, expected one of networking.k8s.io/v1");
-    assert_snapshot!(refused(&POLICY.replace("name: web, ", "")), @"p.yaml:3:12: missing field `name`");
+    assert_snapshot!(refused_policy("  policyTypes: [Both]"), @"p.yaml:5:17: unknown variant `Both`, expected `Ingress` or `Egress`");
+    assert_snapshot!(refused(&format!("{POLICY}spce: {{}}\n")), @"p.yaml:4:1: unknown field `spce`, expected one of `apiVersion`, `kind`, `metadata`, `spec`, `status`");
+    assert_snapshot!(refused(&POLICY.replace("networking.k8s.io/v1", "networking.k8s.io/v2")), @"p.yaml:1:13: unknown variant `networking.k8s.io/v2`, expected `networking.k8s.io/v1`");
+    assert_snapshot!(refused(&POLICY.replace("name: web, ", "")), @"p.yaml:3:11: missing field `name`");
     assert_snapshot!(refused(&POLICY.replace("shop", "my.shop")), @r#"p.yaml:3:34: "my.shop" is not a valid name: use at most 63 lower-case letters, digits and '-', beginning and ending with a letter or digit"#);
     assert_snapshot!(refused(&POLICY.replace("web", "Web")), @r#"p.yaml:3:18: "Web" is not a valid name: use at most 253 lower-case letters, digits, '-' and '.', each part beginning and ending with a letter or digit"#);
     assert_snapshot!(refused(&POLICY.replace("web", &"a".repeat(254))), @r#"p.yaml:3:18: "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa…" is not a valid name: use at most 253 lower-case letters, digits, '-' and '.', each part beginning and ending with a letter or digit"#);
@@ -78,14 +78,14 @@ fn oversized_policies_are_rejected() {
 #[test]
 fn invalid_core_objects_are_rejected() {
     let object = |kind: &str, rest: &str| format!("apiVersion: v1\nkind: {kind}\n{rest}");
-    assert_snapshot!(refused(&object("Pod", "")), @"p.yaml:2:1: missing field `metadata`");
-    assert_snapshot!(refused(&object("Pod", "metadata: {labels: {a: b}}")), @"p.yaml:3:12: missing field `name`");
+    assert_snapshot!(refused(&object("Pod", "")), @"p.yaml:1:1: missing field `metadata`");
+    assert_snapshot!(refused(&object("Pod", "metadata: {labels: {a: b}}")), @"p.yaml:3:11: missing field `name`");
     assert_snapshot!(refused(&object("Pod", "metadata: {name: x, labels: {a: b c}}")), @r#"p.yaml:3:33: "b c" is not a valid label value: use at most 63 letters, digits, `-`, `_` and `.`, beginning and ending with a letter or digit"#);
     assert_snapshot!(refused(&object("Pod", "metadata: {name: x}\nspec:\n  containers:\n  - ports:\n    - containerPort: 0")), @"p.yaml:7:7: 0 is not a port: use 1 to 65535, or a name of at most 15 lowercase letters, digits and single `-`");
     assert_snapshot!(refused(&object("Pod", "metadata: {name: x}\nspec:\n  containers:\n  - ports:\n    - {name: HTTP, containerPort: 80}")), @r#"p.yaml:7:7: "HTTP" is not a port: use 1 to 65535, or a name of at most 15 lowercase letters, digits and single `-`"#);
     assert_snapshot!(refused(&object("Namespace", "metadata: {name: a.b}")), @r#"p.yaml:3:18: "a.b" is not a valid name: use at most 63 lower-case letters, digits and '-', beginning and ending with a letter or digit"#);
     assert_snapshot!(refused(&object("ServiceAccount", "metadata: {name: Robot}")), @r#"p.yaml:3:18: "Robot" is not a valid name: use at most 253 lower-case letters, digits, '-' and '.', each part beginning and ending with a letter or digit"#);
-    assert_snapshot!(refused(&object("Namespace", "metadata: {name: x}").replace("v1", "v2")), @"p.yaml:1:13: unknown variant `v2`, expected one of v1");
+    assert_snapshot!(refused(&object("Namespace", "metadata: {name: x}").replace("v1", "v2")), @"p.yaml:1:13: unknown variant `v2`, expected `v1`");
 }
 
 #[test]

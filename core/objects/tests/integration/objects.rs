@@ -23,8 +23,8 @@ fn refused_spec(spec: &str) -> String {
 
 #[test]
 fn unknown_and_duplicate_keys_are_rejected() {
-    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, authentication, wireguardFallback, serviceMesh, fastPath, flowLog, nodeSourceAddress, services, serviceRanges, trustedResolvers, lookupGraceSeconds, lookupRenewal, announceOnAllInterfaces, dockerUserRules, ignorePodCIDRs, missingPolicyTypes");
-    assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of vni, port, driver");
+    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of `preset`, `pools`, `fabric`, `paths`, `attachment`, `vxlan`, `bgp`, `masquerade`, `masqueradeExempt`, `mtu`, `policy`, `egressToNode`, `encryption`, `authentication`, `wireguardFallback`, `serviceMesh`, `fastPath`, `flowLog`, `nodeSourceAddress`, `services`, `serviceRanges`, `trustedResolvers`, `lookupGraceSeconds`, `lookupRenewal`, `announceOnAllInterfaces`, `dockerUserRules`, `ignorePodCIDRs`, `missingPolicyTypes`");
+    assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of `vni`, `port`, `driver`");
     assert_snapshot!(refused_spec("  preset: flannel\n  preset: flannel"), @"net.yaml:6:3: duplicate mapping key: preset");
 }
 
@@ -35,7 +35,7 @@ fn values_of_the_wrong_type_are_rejected() {
     assert_snapshot!(refused_spec("  preset: [flannel]"), @"net.yaml:5:11: expected a string");
     assert_snapshot!(refused_spec("  policy: maybe"), @"net.yaml:5:11: expected true or false");
     assert_snapshot!(refused_spec("  mtu: big"), @"net.yaml:5:8: expected `auto` or a number of bytes");
-    assert_snapshot!(refused_spec("  attachment: magic"), @"net.yaml:5:15: unknown variant `magic`, expected one of routed, bridge");
+    assert_snapshot!(refused_spec("  attachment: magic"), @"net.yaml:5:15: unknown variant `magic`, expected `routed` or `bridge`");
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn invalid_pools_are_rejected() {
     assert_snapshot!(refused_spec("  pools:\n  - {cidr: 10.244.0.0/29}"), @"net.yaml:6:5: pool 10.244.0.0/29 is too small: it has 8 addresses, a pool needs at least 16");
     assert_snapshot!(refused_spec("  pools:\n  - {cidr: 10.244.0.0/16, blockSize: 8}"), @"net.yaml:6:5: block size 8 does not fit pool 10.244.0.0/16: use a prefix length from 16 to 30");
     assert_snapshot!(refused_spec("  pools:\n  - {cidr: 10.244.0.0/16, blockSize: 300}"), @"net.yaml:6:38: expected a number from 0 to 255");
-    assert_snapshot!(refused_spec("  pools:\n  - {blockSize: 24}"), @"net.yaml:6:6: missing field `cidr`");
+    assert_snapshot!(refused_spec("  pools:\n  - {blockSize: 24}"), @"net.yaml:6:5: missing field `cidr`");
     let many = vec!["10.0.0.0/8"; 65].join(", ");
     assert_snapshot!(refused_spec(&format!("  masqueradeExempt: [{many}]")), @"net.yaml:1: spec.masqueradeExempt: 65 ranges; expected at most 64");
     assert_snapshot!(refused_spec("  pools: []"), @"net.yaml:1: spec.pools: 0 pools; expected at least one and at most 64");
@@ -113,7 +113,7 @@ fn oversized_input_is_rejected() {
     let tenfold = |key: char, of: &str| format!("{key}: &{key} [{}]\n", format!("{of},").repeat(10));
     let bomb = tenfold('a', "x")
         + &('b'..'k').zip('a'..).map(|(key, of)| tenfold(key, &format!("*{of}"))).collect::<String>();
-    assert_snapshot!(refused(&format!("{bomb}kind: X\n")), @"net.yaml:6:11: input too large: too many YAML aliases, or nested too deeply");
+    assert_snapshot!(refused(&format!("{bomb}kind: X\n")), @"net.yaml:6:29: input too large: too many YAML aliases, or nested too deeply");
 }
 
 #[test]

@@ -34,7 +34,10 @@ fn policy_errors_have_a_position() {
     assert_refused(
         PolicyObjectKind::GlobalNetworkPolicy,
         &[
-            ("  selecter: all()", "5:3: unknown field `selecter`, expected one of tier, order, selector"),
+            (
+                "  selecter: all()",
+                "5:3: unknown field `selecter`, expected one of `tier`, `order`, `selector`",
+            ),
             ("  selector: has(a", "5:13: at character 6 of the selector: a closing parenthesis"),
             ("  selector: global()", "5:13: global() is allowed only in the namespaceSelector of a rule"),
             ("  preDNAT: true", "5:12: this key also affects forwarded traffic"),
@@ -92,7 +95,7 @@ fn istio_policy_errors_have_a_position() {
     assert_refused(
         PolicyObjectKind::AuthorizationPolicy,
         &[
-            ("  action: Deny", "5:11: unknown variant `Deny`, expected one of ALLOW, DENY, AUDIT"),
+            ("  action: Deny", "5:11: unknown variant `Deny`, expected one of `ALLOW`, `DENY`, `AUDIT`"),
             (
                 "  selector: {matchLabels: {app: web}}\n  targetRefs: [{kind: Service, name: web}]",
                 "5:13: set either selector or targetRefs, not both",

@@ -66,8 +66,9 @@ fn no_and_off_are_false() {
 
 #[test]
 fn unknown_istio_keys_keep_their_values() {
-    let policy = policy("  rules: [{newer: {a: [1, no, ~, 1.5, '2'], b: !seal x}}]");
-    let expected = json!({"a": [1, false, null, 1.5, "2"], "b": {"seal": "x"}});
+    let policy =
+        policy("  rules: [{newer: {a: [1, no, ~, 1.5, '2'], b: !seal x, c: 100000000000000000000}}]");
+    let expected = json!({"a": [1, false, null, 1.5, "2"], "b": "x", "c": 1e20});
     assert_eq!(policy.spec.rules[0].others["newer"], expected);
 }
 

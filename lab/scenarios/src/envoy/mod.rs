@@ -85,6 +85,9 @@ impl Drop for Envoy {
         // Ignore errors: Envoy may have exited already, on its own or when the lab was taken down.
         let _ = self.process.kill();
         let _ = self.process.wait();
+        if std::thread::panicking() {
+            eprintln!("--- the log of an Envoy:\n{}", self.log());
+        }
     }
 }
 

@@ -18,7 +18,8 @@ const AUTHORITY: &str = "ca.crt";
 /// The DNS name in every issued certificate. Mesh clients verify only the CA, so all servers can share one name.
 const SERVER: &str = "server.test";
 
-/// A certificate authority (CA), and the directory with the certificates that it has issued.
+/// A certificate authority (CA), and the directory with the certificates that it has issued. All keys use P-256, because
+/// Envoy does not offer P-384 by default.
 pub struct Pki {
     authority: CertifiedIssuer<'static, KeyPair>,
     folder: PathBuf,
@@ -29,7 +30,7 @@ impl Pki {
     pub fn new(folder: &Path) -> Pki {
         let mut params = params("tartan-lab", Vec::new());
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let authority = CertifiedIssuer::self_signed(params, key).expect("a certificate");
         fs::write(folder.join(AUTHORITY), authority.pem()).expect("to write");
         Pki { authority, folder: folder.into() }
@@ -43,7 +44,7 @@ impl Pki {
             SanType::URI(id.try_into().expect("ASCII")),
             SanType::DnsName(SERVER.try_into().expect("ASCII")),
         ];
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let certificate = params(account, names).signed_by(&key, &self.authority).expect("a certificate");
         fs::write(self.path(file, "crt"), certificate.pem()).expect("to write");
         fs::write(self.path(file, "key"), key.serialize_pem()).expect("to write");

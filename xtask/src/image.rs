@@ -64,8 +64,8 @@ pub(crate) fn pack(target: Target, version: &str, programs: &Path, to: &Path) ->
     for program in PROGRAMS {
         let path = files.join("usr/bin").join(program);
         target.copy_stripped(&programs.join(program), &path)?;
-        for library in libraries(&path)? {
-            dist::copy(&library, &files.join(library.strip_prefix("/")?), 0o755)?;
+        for (library, in_image) in libraries(&path)? {
+            dist::copy(&library, &files.join(in_image.strip_prefix("/")?), 0o755)?;
         }
     }
     let blobs = image.join("blobs/sha256");
@@ -106,13 +106,21 @@ pub(crate) fn pack(target: Target, version: &str, programs: &Path, to: &Path) ->
     Ok(archive)
 }
 
-/// Returns the dynamic loader and the shared libraries of a program. The list is empty for a static program.
-fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
+/// Returns the dynamic loader and the shared libraries of a program, each with its path in the image. The list is empty for a
+/// static program.
+fn libraries(program: &Path) -> Result<Vec<(PathBuf, PathBuf)>> {
     // Ignore the exit status: `ldd` fails for a static program.
     let listed = Command::new("ldd").arg(program).output().context("cannot start `ldd`")?;
-    let lines = String::from_utf8_lossy(&listed.stdout);
-    let path = |line: &str| line.split_whitespace().find(|word| word.starts_with('/')).map(PathBuf::from);
-    Ok(lines.lines().filter_map(path).collect())
+    let mut libraries = Vec::new();
+    for line in String::from_utf8_lossy(&listed.stdout).lines() {
+        match line.split_whitespace().collect::<Vec<_>>().as_slice() {
+            [loader, ..] if loader.starts_with('/') => libraries.push((loader.into(), loader.into())),
+            // The image has no ld.so.cache, so the loader searches only its default directories (ld.so(8)).
+            [name, "=>", path, ..] => libraries.push((path.into(), Path::new("/usr/lib").join(name))),
+            _ => {}
+        }
+    }
+    Ok(libraries)
 }
 
 /// Creates a reproducible tar archive of files in `folder`, with fixed order, timestamps, owners and permissions.

@@ -47,7 +47,7 @@ install() {
   add db
   step the previous release has two pods
   # Upgrades the package while one pod pings the other 100 times a second.
-  ip netns exec web ping -i 0.01 "$(address db)" >/root/ping &
+  ip netns exec web ping -D -i 0.01 "$(address db)" >/root/ping &
   ping=$!
   old=$(main_pid)
   dpkg -i "$1/tartan.deb"
@@ -60,7 +60,13 @@ install() {
   sent=$(sed -n 's/ packets transmitted.*//p' /root/ping)
   test "$sent" -ge 100
   # The signal can stop ping before it reads the last reply.
-  test "$(grep 'bytes from' /root/ping | grep -cv "icmp_seq=$sent ")" = $((sent - 1))
+  sed -n 's/.*bytes from.*icmp_seq=\([0-9]*\).*/\1/p' /root/ping >/root/answered
+  for lost in $(seq $((sent - 1)) | grep -vxFf /root/answered); do
+    grep -e "icmp_seq=$((lost - 1)) " -e "icmp_seq=$((lost + 1)) " /root/ping
+    journalctl -u tartand -o short-unix --no-pager
+    echo "the reply to ping $lost was lost" >&2
+    exit 1
+  done
   step upgraded
   grep -q ours /etc/tartan/tartand.toml
   tartan endpoints | grep -q web

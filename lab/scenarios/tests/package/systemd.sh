@@ -23,6 +23,7 @@ uplink() {
   ip route add default via 192.0.2.1
 }
 step() { echo "$(cut -d' ' -f1 /proc/uptime) s: $*"; }
+pods_have_qdiscs() { test "$(tc qdisc show | grep -c 'clsact .* dev tt')" = 2; }
 healthy() { tartan status >/dev/null; }
 since() { tartan status -o json | grep '"since"'; }
 is_since_later_than() { test "$(since)" != "$1"; }
@@ -45,6 +46,8 @@ install() {
   wait_for healthy
   add web
   add db
+  # The previous release adds a qdisc to the link of a running pod, which drops packets for a moment.
+  wait_for pods_have_qdiscs
   step the previous release has two pods
   # Upgrades the package while one pod pings the other 100 times a second.
   ip netns exec web ping -D -i 0.01 "$(address db)" >/root/ping &

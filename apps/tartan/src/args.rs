@@ -183,8 +183,7 @@ Examples:
         /// A file, a directory with .yaml, .yml and .json files, or - for standard input; can be repeated
         #[arg(short, long = "file", value_name = "FILE|DIR|-", required = true)]
         files: Vec<PathBuf>,
-        /// Wait until every node has applied this and all earlier changes. Lists the nodes that do not confirm, and fails
-        /// if one of them is still reachable
+        /// Wait until every node has applied this and all earlier changes. Exits with 3 if a node does not confirm
         #[arg(long)]
         wait: bool,
         /// The namespace for objects that do not specify one
@@ -496,7 +495,7 @@ pub(crate) struct Uninstall {
     /// The directory of the container runtime's network plugins [default: /opt/cni/bin]
     #[arg(long, value_name = "DIR")]
     pub(crate) cni_plugins: Option<PathBuf>,
-    /// Change nothing if the agent runs in a container, or outside this chroot, and so does not belong to this package
+    /// Keep the store. Change nothing if the agent runs in a container or outside this chroot, and so is not this package's
     #[arg(long, hide = true)]
     pub(crate) package: bool,
     /// Leave IP forwarding on, because another pod network has taken over

@@ -202,18 +202,17 @@ pub enum FailureCode {
 }
 
 impl FailureCode {
-    /// Returns the exit code of the command line: 1 for a negative result, 2 for invalid input, and 3 if the agent or
-    /// store is unavailable.
+    /// Returns the exit code of the command line: 1 for a negative result, 2 for invalid input, and 3 if the store or
+    /// an agent is unavailable.
     pub const fn exit_code(self) -> u8 {
         match self {
             FailureCode::Invalid => 2,
             FailureCode::NotFound
             | FailureCode::Kernel
-            | FailureCode::NotSettled
             | FailureCode::Differs
             | FailureCode::Limited
             | FailureCode::InUse => 1,
-            FailureCode::TryAgain | FailureCode::Store | FailureCode::Stopping => 3,
+            FailureCode::TryAgain | FailureCode::Store | FailureCode::NotSettled | FailureCode::Stopping => 3,
         }
     }
 

@@ -129,7 +129,9 @@ impl Sqlite {
         expect: Expect,
     ) -> Result<Option<Revision>, StoreError> {
         check_key(key)?;
-        let revision = self.database.write(Durability::Crash, |transaction| {
+        // A lease's holder deletes only its own entries, and repeats that after a boot. Nobody repeats a user's deletion.
+        let durability = if holder.is_some() { Durability::Crash } else { Durability::Power };
+        let revision = self.database.write(durability, |transaction| {
             holder.map_or(Ok(()), |holder| lease::check(transaction, holder))?;
             erase(transaction, key, expect)
         })?;
@@ -264,4 +266,23 @@ fn compare(transaction: &Transaction<'_>, key: &str, expect: Expect) -> Result<O
 
 fn entry(row: &Row<'_>) -> rusqlite::Result<Entry> {
     Ok(Entry { key: row.get(0)?, value: row.get(1)?, revision: from_column(row.get(2)?) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deletion_is_synchronized_to_disk() {
+        /// The value of `PRAGMA synchronous` at which each commit waits for the disk.
+        const FULL: i64 = 2;
+        let folder = tempfile::tempdir().unwrap();
+        let store = Sqlite::open(&folder.path().join("tartan.db")).unwrap();
+        store.put("policy/shop/open", b"{}", Expect::Any, Durability::Crash).unwrap();
+        store.delete("policy/shop/open", Expect::Any).unwrap();
+        let level = store.database.read(|transaction| {
+            Ok(transaction.query_row("PRAGMA synchronous", [], |row| row.get::<_, i64>(0))?)
+        });
+        assert_eq!(level.unwrap(), FULL);
+    }
 }

@@ -133,14 +133,14 @@ fn apply_and_wait_returns_when_every_live_agent_has_it() {
     // `apply --wait` reports an agent that has stopped, and also one that is running but frozen.
     lab.lab(&["fault", "add", "stop", "n3"]).ok();
     let run = apply(9020);
-    assert!(run.code == 1 && run.stderr.contains("n3: its agent does not answer"), "{run:?}");
+    assert!(run.code == 3 && run.stderr.contains("n3: its agent does not answer"), "{run:?}");
     lab.lab(&["fault", "clear"]).ok();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(lab.agent("n2")), Signal::SIGSTOP)
         .expect("the agent is there");
     let run = apply(9021);
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(lab.agent("n2")), Signal::SIGCONT)
         .expect("the agent is there");
-    assert_eq!(run.code, 1, "{run:?}");
+    assert_eq!(run.code, 3, "{run:?}");
     assert!(run.stderr.contains("n2: its agent does not answer"), "{run:?}");
     apply(9022).ok();
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tartan_scenarios::policies::{self, only_from};
 use tartan_scenarios::{Container, Lab, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -111,6 +112,20 @@ fn machines_form_a_mesh_with_the_printed_join_command() {
     let line = lab.verb("n1", &["join"]).ok().stdout;
     assert_eq!(line, "tartan join gossip://172.30.0.1\n");
     let words: Vec<&str> = line.split_whitespace().collect();
+
+    // A firewall lets n2 join by UDP, but blocks the transfer of the state. n2 must not take the cluster for empty.
+    let block = "add table inet block; add chain inet block in { type filter hook input priority 0; }; \
+                 add rule inet block in meta l4proto tcp drop";
+    let policies: Vec<String> = (0..20).map(|number| only_from(&format!("app{number}"), &[])).collect();
+    policies::apply(&lab, &policies.join("---\n"));
+    lab.on_node("n2", &["nft", block]);
+    for command in [&words[1..], &["init", "--yes"], &["delete", "clusternetwork", "default"]] {
+        let refused = lab.verb("n2", command);
+        assert_eq!(refused.code, 3, "{command:?}: {refused:?}");
+    }
+    assert_eq!(lab.ask("n1", &["get", "clusternetwork"])[0]["spec"]["preset"], "weave");
+    lab.on_node("n2", &["nft", "delete table inet block"]);
+
     lab.verb("n2", &words[1..]).ok();
     for (pod, node) in [("p1", "n1"), ("p2", "n2")] {
         lab.lab(&["pod", "add", pod, "--node", node]).ok();

@@ -67,20 +67,19 @@ impl Agent {
         }
     }
 
-    /// Waits until all running nodes have applied the store's contents to their kernels. Prints a warning for each node that is
-    /// down.
+    /// Waits until all nodes have applied the store's contents to their kernels.
     ///
     /// # Errors
-    /// Fails like [`Agent::ask`], and also if a reachable node does not confirm.
+    /// Fails like [`Agent::ask`], and also if a node does not confirm.
     pub(crate) fn wait_for_all(&self) -> Result<()> {
-        let down: Vec<String> =
-            waiting_for("all live nodes to apply the change", || self.ask(&Request::Confirm))?;
-        for node in down {
-            crate::output::say(format_args!(
-                "warning: node {node} did not confirm: neither its agent nor its kernel answers this node; if that machine is running, it uses the previous rules until its agent reaches the cluster"
-            ));
+        // An agent of the previous release lists the nodes that are down, instead of failing.
+        let down: Vec<String> = waiting_for("all nodes to apply the change", || self.ask(&Request::Confirm))?;
+        if down.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let message =
+            format!("the change is stored, but these nodes did not confirm it: {}", down.join(", "));
+        Err(Failure { code: FailureCode::NotSettled, message }.into())
     }
 
     /// Asks the agent for the verdict on a connection, with the reasons.

@@ -255,7 +255,7 @@ fn apply_names_nodes_that_do_not_support_a_kind() {
     let old = Agent::with_old_node();
     old.write("set.yaml", set("projectcalico.org/v3", "GlobalNetworkSet", "{nets: [192.0.2.0/24]}"));
     let ran = old.tartan(&["apply", "--wait", "-f", "set.yaml"]);
-    assert_eq!((ran.code, ran.stdout.as_str()), (1, "globalnetworkset/x created\n"), "{ran:?}");
+    assert_eq!((ran.code, ran.stdout.as_str()), (3, "globalnetworkset/x created\n"), "{ran:?}");
     let message =
         "the change is stored, but n1 runs a release that does not support GlobalNetworkSet; upgrade it";
     assert!(ran.stderr.contains(message), "{}", ran.stderr);

@@ -32,13 +32,10 @@ use tartan_rpc::{Client, Handler};
 pub use http::HttpApi;
 pub use observer::show_health;
 
-use crate::api::confirmation::AbsentNodes;
 use crate::api::flow_keeper::FlowKeeper;
 use crate::api::flows::FlowQueries;
 use crate::api::test_packet::TestPacket;
-use crate::cluster::{
-    ClusterBackend, Edit, LeaveRequest, Members, MeshControl, RemoveNodeError, Unconfirmed,
-};
+use crate::cluster::{ClusterBackend, Edit, LeaveRequest, Members, MeshControl, RemoveNodeError};
 use crate::config::Config;
 use crate::containers::Containers;
 use crate::event::{Event, Inbox};
@@ -60,6 +57,8 @@ use tartan_objects::service::Service;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum time to wait for a written object to come back from the store. Also limits the query for a store error.
 const READ_BACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time that a request waits for the initial sync with the store.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between checks whether written objects have reached the event loop.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -101,6 +100,15 @@ impl SocketApi {
     }
 
     fn serve(&self, request: Request, netns: Option<OwnedFd>, client: Client) -> Result<Answer, Failure> {
+        match &request {
+            Request::Apply { .. }
+            | Request::Change { .. }
+            | Request::Delete { .. }
+            | Request::Plan { .. } => self.require_sync()?,
+            // Other stores answer this request themselves, but a mesh member answers from its own copy.
+            Request::Get { .. } if self.cluster.mesh().is_some() => self.require_sync()?,
+            _ => {}
+        }
         match &request {
             Request::Plan { objects } if objects.is_empty() => {}
             Request::AllEndpoints
@@ -190,7 +198,8 @@ impl SocketApi {
             Request::Change { objects, deleted } => Ok(ok(&self.apply(objects, &deleted)?)),
             Request::Get { kind, name } => Ok(ok(&self.get(kind, name.as_deref())?)),
             Request::Delete { kind, name } => Ok(ok(&self.delete(kind, name)?)),
-            Request::Confirm => Ok(ok(&self.wait_for_all()?)),
+            // The previous release's command line expects a list of the nodes that are down.
+            Request::Confirm => self.wait_for_all().map(|()| ok(&Vec::<NodeName>::new())),
             Request::Leave(leave) => Ok(ok(&self.leave(leave)?)),
             Request::StopMakingNetworks => {
                 self.containers.iter().for_each(|containers| containers.stop_making_networks());
@@ -198,6 +207,26 @@ impl SocketApi {
             }
             Request::Restart => Ok(ok(&restart()?)),
         }
+    }
+
+    /// Fails unless the agent has read the cluster's state. Otherwise an existing object would seem absent, and be replaced.
+    ///
+    /// A store that is down causes its own error. An unreadable object also prevents the sync, and users must be able to replace it.
+    fn require_sync(&self) -> Result<(), Failure> {
+        let is_reading = |view: &View<'_>| {
+            let is_in_sync = view.state.world().local.in_sync();
+            Ok(!is_in_sync && view.cluster.obstacle(is_in_sync).is_none())
+        };
+        let until = Instant::now() + SYNC_TIMEOUT;
+        while self.answer(Needs::NOTHING, is_reading)? {
+            if Instant::now() >= until {
+                let message =
+                    "this node has not read the cluster's state yet; for the cause, run: tartan status";
+                return Err(failure(FailureCode::TryAgain, message));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Handles a CNI ADD. podman reports a container's labels only afterwards, so policy blocks the container's traffic
@@ -486,15 +515,10 @@ impl SocketApi {
         }
     }
 
-    /// Waits for every node to confirm that it enforces the written objects. Returns the nodes that are down.
-    fn wait_for_all(&self) -> Result<Vec<NodeName>, Failure> {
-        let Unconfirmed { late, absent } = self.cluster.wait_for_all()?;
-        let absentees = if absent.is_empty() {
-            AbsentNodes::default()
-        } else {
-            self.answer(Needs::NOTHING, move |view| AbsentNodes::find(view.state.world(), &absent))?
-        };
-        absentees.conclude(late)
+    /// Waits for every node to confirm that it enforces the written objects.
+    fn wait_for_all(&self) -> Result<(), Failure> {
+        let unconfirmed = self.cluster.wait_for_all()?;
+        self.answer(Needs::NOTHING, move |view| confirmation::check(view.state.world(), unconfirmed))
     }
 
     /// Assigns addresses and node ports to the Services among the objects.

@@ -228,6 +228,18 @@ fn an_upgrade_leaves_a_stopped_agent_alone_and_an_installation_after_a_removal_s
     machine.run(&format!("grep -x '# ours' {settings}"));
 }
 
+#[test]
+fn policies_survive_a_removal_but_not_a_purge() {
+    let Some(cache) = cache() else { return };
+    let _lock = lock();
+    let machine = FreshMachine::start(&cache, Release::Bookworm, "n1", pack(&programs()).path());
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}";
+    machine.run(AGENT.1);
+    machine.run(&format!("echo '{policy}' | tartan apply -f - && dpkg -r tartan"));
+    machine.run(AGENT.1);
+    machine.run("tartan get netpol deny && dpkg --purge tartan && test ! -e /var/lib/tartan");
+}
+
 /// Simulates a Kubernetes node, where the agent has its own root file system but shares the node's `/run` and `/var/lib`.
 #[test]
 fn the_agent_of_a_container_outlives_the_package() {

@@ -1,4 +1,4 @@
-//! Tests that `apply --wait` succeeds only if the change is enforced on every node that can still receive packets.
+//! Tests that `apply --wait` succeeds only if the change is enforced on every node.
 
 use std::fs;
 
@@ -53,13 +53,13 @@ fn nodes_of_a_mesh_that_do_not_confirm_are_named() {
 }
 
 #[test]
-fn a_machine_that_has_just_failed_is_named_without_an_error() {
+fn a_machine_that_has_just_failed_is_named() {
     let lab = up("--preset canal --store etcd --nodes 2 --pods 0");
     // The failed node's lease in the store will not have expired when `apply` runs.
     on_lab(&lab, "fault add partition n1 n2");
     on_lab(&lab, "fault add kill n2");
-    let run = apply(&lab, "n1", &only_from("db", &[])).ok();
-    assert!(run.stderr.contains("warning: node n2 did not confirm"), "{run:?}");
+    let run = apply(&lab, "n1", &only_from("db", &[]));
+    assert!(run.code == 3 && run.stderr.contains("n2: its agent does not answer"), "{run:?}");
 }
 
 #[test]
@@ -72,11 +72,11 @@ fn unconfirmed_nodes_are_named(store: &str) {
     let required = network_with(&lab, "encryption", "required".into()).unwrap();
     on_lab(&lab, "fault add stop n2");
     let run = apply(&lab, "n1", &required);
-    assert!(run.code == 1 && run.stderr.contains("n2: its agent does not answer, but its kernel"), "{run:?}");
+    assert!(run.code == 3 && run.stderr.contains("n2: its agent does not answer"), "{run:?}");
 
     on_lab(&lab, "fault add partition n1 n2");
-    let run = apply(&lab, "n1", &required).ok();
-    assert!(run.stderr.contains("warning: node n2 did not confirm"), "{run:?}");
+    let run = apply(&lab, "n1", &required);
+    assert!(run.code == 3 && run.stderr.contains("n2: its agent does not answer"), "{run:?}");
 
     on_lab(&lab, "fault clear");
     wait_until("all nodes confirm", TIMEOUT, || {

@@ -59,8 +59,8 @@ struct Play {
     /// True if `apply --wait` has confirmed that all nodes require encryption.
     is_required: bool,
     has_racks: bool,
-    /// The ports closed by confirmed policies, each with the nodes that `apply --wait` reported as unconfirmed.
-    closed: BTreeMap<u16, Vec<&'static str>>,
+    /// The ports whose closing `apply --wait` has confirmed.
+    closed: BTreeSet<u16>,
     foreign_routes: Vec<(&'static str, IpAddr)>,
     /// When the last fault was added, or `None` if there has been none since the last [`Step::Heal`].
     last_fault: Option<Instant>,
@@ -87,7 +87,7 @@ impl Play {
             lab,
             has_racks: setup.has_racks,
             is_required: setup.encryption == "required",
-            closed: BTreeMap::new(),
+            closed: BTreeSet::new(),
             foreign_routes: Vec::new(),
             last_fault: None,
             when: String::new(),
@@ -212,9 +212,8 @@ impl Play {
 
     fn check_closed_ports(&mut self) {
         let mut servers = Vec::new();
-        for (port, named) in &self.closed {
-            for (node, [client, server]) in NODES.iter().zip(NEIGHBORS).filter(|(it, _)| !named.contains(it))
-            {
+        for port in &self.closed {
+            for (node, [client, server]) in NODES.iter().zip(NEIGHBORS) {
                 servers.push((*node, *port, self.pods[server].listen(*port)));
                 self.pods[client].send(&self.pods[server].addresses, *port);
             }
@@ -272,7 +271,7 @@ impl Play {
         if !holds_within(TIMEOUT, || self.names.probe()) {
             self.violate("connectivity", "a rule by name does not allow a new address");
         }
-        for port in self.closed.keys().copied().collect::<Vec<u16>>() {
+        for port in self.closed.clone() {
             for node in NODES {
                 let words = ["get", "globalnetworkpolicy", &format!("close-{port}")];
                 if !holds_within(TIMEOUT, || self.lab.verb(node, &words).code == 0) {
@@ -294,7 +293,7 @@ impl Play {
             Step::ClosePort(port) => {
                 let run = apply(lab, "n1", &closing(port));
                 if run.code == 0 {
-                    self.closed.insert(port, named(&run));
+                    self.closed.insert(port);
                 }
             }
             Step::Kill(node) => on_lab(lab, &format!("fault add kill {node}")),
@@ -312,7 +311,7 @@ impl Play {
             Step::FlushNat => lab.flush_router(NAT),
             Step::SetEncryption(encryption) => {
                 let Some(run) = self.change_network("encryption", encryption.into()) else { return };
-                let is_confirmed = run.code == 0 && named(&run).is_empty();
+                let is_confirmed = run.code == 0;
                 self.is_required = encryption == "required" && (self.is_required || is_confirmed);
             }
             Step::SetPaths(paths) => {
@@ -439,11 +438,6 @@ pub(crate) fn announce(lab: &Lab, addresses: impl IntoIterator<Item = IpAddr>) {
     }
     fs::write(&file, text).unwrap();
     run_command(Command::new("birdc").arg("-s").arg(lab.file("r1", "bird.ctl")).arg("configure")).ok();
-}
-
-/// Returns the nodes that `apply --wait` reported as unconfirmed.
-fn named(run: &Run) -> Vec<&'static str> {
-    NODES.into_iter().filter(|node| run.stderr.contains(&format!("node {node} did not confirm"))).collect()
 }
 
 fn calico_object(kind: &str, name: &str, spec: &str) -> String {

@@ -129,6 +129,9 @@ impl Files {
         if path.parent() != Some(places.state.as_path()) {
             return keep("the cluster's store, which is outside this node's state directory");
         }
+        if places.keep_store {
+            return keep("the cluster's store, which is removed only when the package is purged");
+        }
         match store::others(places) {
             Some(0) => self.ours.extend(database(&path)),
             Some(_) => keep("the cluster's store, which other nodes still use"),

@@ -67,6 +67,8 @@ pub(crate) struct AgentPaths {
     pub(crate) cni_plugins: PathBuf,
     /// True if the forwarding sysctls are not restored.
     pub(crate) keep_forwarding: bool,
+    /// True if the SQLite store is kept even if no other node uses it.
+    pub(crate) keep_store: bool,
     /// The root directory, if this is the machine's main agent (default run directory, not in a lab). Only that agent changes
     /// Docker's and podman's configuration.
     pub(crate) machine: Option<PathBuf>,
@@ -110,6 +112,7 @@ impl AgentPaths {
         let docker = machine.as_ref().filter(|_| store != KUBERNETES).map(|_| PathBuf::from(DOCKER));
         Ok(AgentPaths {
             keep_forwarding: args.keep_forwarding,
+            keep_store: args.package,
             config: config.filter(|path| path.exists()),
             store,
             pins: Pins::new(&run, path_in("TARTAN_BPF_DIR").or(configured.bpf_dir)),

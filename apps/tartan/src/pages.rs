@@ -109,7 +109,7 @@ mod tests {
              For examples, run `tartan COMMAND --help`.\n\n\
              Every command accepts these global flags:\n\n| argument | description |\n|---|---|\n{global}\n\
              Exit codes: 0 success, 1 failure or negative result, 2 invalid usage or input, 3 the agent or the store \
-             is unreachable.\n{verbs}"
+             is unreachable, or a node did not confirm.\n{verbs}"
         );
         tartan_docs::assert_generated_file("docs/reference/commands.md", &text);
     }

@@ -121,8 +121,8 @@ pub enum Request {
     Apply { objects: Vec<Object> },
     /// Like [`Request::Apply`], but then deletes objects in the same change. The answer omits those that do not exist.
     Change { objects: Vec<Object>, deleted: Vec<(ObjectKind, String)> },
-    /// Waits until every live agent has applied the store's current contents to its kernel. Returns the names of the nodes that
-    /// have not confirmed because they are down.
+    /// Waits until every agent has applied the store's current contents to its kernel. Returns an empty list, in which the previous
+    /// release names the nodes that are down.
     Confirm,
     /// Reads objects of one kind. Returns a list of [`Object`].
     Get {

@@ -45,7 +45,7 @@ const TRANSIENT_CONDITIONS: [&str; 17] = [
     "RecountWaits",
 ];
 
-/// Writes objects to the store and shows the result for each. If `waits` is true, returns only when every live agent has
+/// Writes objects to the store and shows the result for each. If `waits` is true, returns only when every agent has
 /// applied them to its kernel. Prints this node's new conditions to standard error.
 ///
 /// # Errors

@@ -20,7 +20,9 @@ pub(super) fn check(world: &World, unconfirmed: Unconfirmed) -> Result<(), Failu
     }
     for peer in world.peers.iter().filter(|peer| absent.contains(&peer.id)) {
         let name = &peer.name;
-        reasons.push(format!("{name}: its agent does not answer; start it, or run `tartan node leave {name}` if the machine is gone"));
+        reasons.push(format!(
+            "{name}: its agent does not answer; start it, or restore its connection to the cluster"
+        ));
     }
     if reasons.is_empty() {
         return Ok(());

@@ -101,12 +101,11 @@ impl SocketApi {
 
     fn serve(&self, request: Request, netns: Option<OwnedFd>, client: Client) -> Result<Answer, Failure> {
         match &request {
+            Request::Plan { objects } if objects.is_empty() => {}
             Request::Apply { .. }
             | Request::Change { .. }
             | Request::Delete { .. }
             | Request::Plan { .. } => self.require_sync()?,
-            // Other stores answer this request themselves, but a mesh member answers from its own copy.
-            Request::Get { .. } if self.cluster.mesh().is_some() => self.require_sync()?,
             _ => {}
         }
         match &request {
@@ -211,7 +210,8 @@ impl SocketApi {
 
     /// Fails unless the agent has read the cluster's state. Otherwise an existing object would seem absent, and be replaced.
     ///
-    /// A store that is down causes its own error. An unreadable object also prevents the sync, and users must be able to replace it.
+    /// A store that is down, or an incomplete copy of a mesh, causes its own error.
+    /// An unreadable object also prevents the sync, and users must be able to replace it.
     fn require_sync(&self) -> Result<(), Failure> {
         let is_reading = |view: &View<'_>| {
             let is_in_sync = view.state.world().local.in_sync();

@@ -7,7 +7,7 @@
 //!    through the flows of a deleted pod whose address they now have;
 //! 2. if encryption is required, no payload is readable on the underlay, including a node's own traffic to a Service, and no
 //!    forged packet from the underlay reaches a pod;
-//! 3. every policy that `apply --wait` has confirmed is enforced on each node that it did not report as unconfirmed;
+//! 3. every policy that `apply --wait` has confirmed is enforced on every node;
 //! 4. if pods cannot connect although policies allow it, `status` and `explain` on the client's node report that ([`reports`]);
 //! 5. if all pods connect and no fault is active, no node is unhealthy;
 //! 6. a change for which `plan --check` exits with 0 disconnects no pods;

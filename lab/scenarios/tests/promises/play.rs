@@ -232,7 +232,7 @@ impl Play {
         for (node, port, _) in servers.into_iter().filter(|(.., server)| !server.arrived().is_empty()) {
             self.violate(
                 "confirmation",
-                &format!("port {port} is open on {node}, which apply --wait did not name"),
+                &format!("port {port} is open on {node}, although apply --wait succeeded"),
             );
         }
     }

@@ -571,6 +571,15 @@ impl Member {
             .collect()
     }
 
+    /// Fails until this node has received all of the mesh's records.
+    pub(super) fn check_synced(&self) -> Result<(), Failure> {
+        if self.is_synced {
+            return Ok(());
+        }
+        let message = "this node has not received the mesh's state yet; allow TCP as well as UDP on the mesh port, and try again";
+        Err(failure(FailureCode::TryAgain, message))
+    }
+
     /// Replies once every live node has applied all current objects to its kernel.
     pub(super) fn wait_for_all(&mut self, reply: Reply<Unconfirmed>, now: Moment) {
         let ticket = self.ticket(Waiting::Barrier(reply));

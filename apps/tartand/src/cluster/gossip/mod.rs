@@ -201,12 +201,15 @@ impl ClusterBackend for GossipCluster {
 
     fn get(&self, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
         let name = name.map(str::to_owned);
-        self.ask_mesh(move |mesh| objects::get(mesh, kind, name.as_deref()))
+        self.ask_member(LOCAL_TIMEOUT, move |member, reply| {
+            reply
+                .send(member.check_synced().and_then(|()| objects::get(member.mesh(), kind, name.as_deref())))
+        })
     }
 
     fn write(&self, edits: Vec<Edit>, _: IsRemembered<'_>) -> Result<Vec<Option<Action>>, Failure> {
         self.ask_member(REMOTE_TIMEOUT, move |member, reply| {
-            if let Err(refusal) = member.check_disk() {
+            if let Err(refusal) = member.check_synced().and_then(|()| member.check_disk()) {
                 return reply.send(Err(refusal));
             }
             let written = objects::write(member, &edits, thread::now());

@@ -129,7 +129,7 @@ impl Sqlite {
         expect: Expect,
     ) -> Result<Option<Revision>, StoreError> {
         check_key(key)?;
-        // A lease's holder deletes only its own entries, and repeats that after a boot. Nobody repeats a user's deletion.
+        // A user's deletion must survive a power cut. An agent's deletions under its lease need not, because it repeats them.
         let durability = if holder.is_some() { Durability::Crash } else { Durability::Power };
         let revision = self.database.write(durability, |transaction| {
             holder.map_or(Ok(()), |holder| lease::check(transaction, holder))?;

@@ -12,8 +12,8 @@ use crate::nftables::CtState::{Established, Invalid, New, Related, Untracked};
 use crate::nftables::Field::{Destination, DestinationPort, Iifkind, Iifname, Oifkind, Oifname, Source};
 use crate::nftables::KeyType::{Address, Port, Prefix};
 use crate::nftables::{
-    ACCEPT, ByFamily, Chain, DEVICES, Field, Hook, PODS, Rule, Set, Statement, TCP, Table, TableId, goto, is,
-    is_address, is_family, is_not, jump,
+    ACCEPT, ByFamily, Chain, DEVICES, Field, Hook, PODS, RETURN, Rule, Set, Statement, TCP, Table, TableId,
+    goto, is, is_address, is_family, is_not, jump,
 };
 use crate::reason::{Reason, deny};
 use crate::reserved::{mark, priority};
@@ -23,6 +23,7 @@ pub const TABLE: TableId = TableId::inet("tartan.exposure");
 pub const REASONS: [Reason; 3] = [Reason::Control, Reason::Unpublished, Reason::Transit];
 
 const NAME_SERVER_CHAIN: &str = "to_name_server";
+const FROM_OUTSIDE: &str = "from_outside";
 const FROM_UPLINK: &str = "from_uplink";
 /// The name prefixes of other runtimes' links, for which their own rules decide. Most runtimes write the forwarding sysctls only if
 /// they are off, so the agent cannot tell that they need forwarding. The CNI plugin `ptp` has no bridge.
@@ -68,9 +69,7 @@ pub struct Forwarding {
 pub fn table(options: &Options) -> Table {
     let mut chains = Vec::from(REASONS.map(|reason| reason.drop_chain(reason.chain(), Iifname)));
     if options.closes_pods {
-        let is_unanswered = vec![Statement::InState(&[New, Invalid, Untracked]), goto("from_outside")];
-        chains.push(Chain::new("from_outside", from_outside()));
-        chains.push(Chain::filter("to_pods", Hook::Forward, priority::GUARDS, vec![is_unanswered]));
+        chains.push(Chain::new(FROM_OUTSIDE, from_outside()));
     }
     let mut arriving = Vec::new();
     if options.guards_store {
@@ -104,10 +103,19 @@ pub(crate) fn add_host_chains(table: &mut Table, host: &Forwarding, is_tracking:
             entry.push(vec![is_family(family), goto(transit_chain(family))]);
         }
     }
+    // Each base chain slows every uncached packet down, so both limits share one.
+    let mut rules = Vec::new();
+    if table.chains.iter().any(|chain| chain.name == FROM_OUTSIDE) {
+        rules.push(vec![Statement::InState(&[New, Invalid, Untracked]), jump(FROM_OUTSIDE)]);
+    }
     if !entry.is_empty() {
-        let own = [on_own_links(Iifname, &ACCEPT), on_own_links(Oifname, &ACCEPT)].concat();
         table.chains.insert(REASONS.len(), Chain::new(FROM_UPLINK, from_uplink(host)));
-        table.chains.push(Chain::filter("transit", Hook::Forward, priority::TRANSIT, [own, entry].concat()));
+        rules.extend(on_own_links(Oifname, &ACCEPT));
+        rules.extend(entry);
+    }
+    if !rules.is_empty() {
+        rules.splice(..0, on_own_links(Iifname, &ACCEPT));
+        table.chains.push(Chain::filter("forward", Hook::Forward, priority::EXPOSURE, rules));
     }
 }
 
@@ -119,10 +127,9 @@ fn on_own_links(link: Field, then: &Statement) -> [Rule; 2] {
     [PODS, DEVICES].map(|prefix| vec![is(link, prefix), then.clone()])
 }
 
-/// Returns the rules for forwarded packets that belong to no answered connection.
+/// Returns the rules for packets from other links than Tartan's that belong to no answered connection.
 fn from_outside() -> Vec<Rule> {
-    let mut rules = Vec::from(on_own_links(Iifname, &ACCEPT));
-    rules.push(vec![Statement::IsDnat, ACCEPT]);
+    let mut rules = vec![vec![Statement::IsDnat, RETURN]];
     for f in Family::ALL {
         rules.push(vec![
             is_family(f),

@@ -114,10 +114,13 @@ pub struct PolicyTable {
     /// The stages at which policies apply to the node's own interfaces. If the set is empty, host policies add no cost
     /// per packet. Otherwise it contains [`Stage::Local`], and [`Stage::BeforeDnat`] implies [`Stage::Forwarded`].
     pub stages: BTreeSet<Stage>,
+    /// True if any pod [is kept tracked](LocalPodAddress::is_kept_tracked). The chains for that slow every packet down.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_tracked: bool,
 }
 
 impl PolicyTable {
-    /// Returns true if the static rules are intact, and `new` needs the same ones.
+    /// Returns true if the static rules are intact, and `new` evaluates connections with the same ones.
     pub fn has_rules_of(&self, new: &PolicyTable) -> bool {
         self.intact && self.stages == new.stages
     }
@@ -257,6 +260,10 @@ pub struct LocalPodAddress {
     /// True if the pod's egress policies also apply to its traffic to this node.
     #[serde(rename = "is_judged_to_node")]
     pub filters_egress_to_node: bool,
+    /// True if the pod also has egress policies. They need conntrack, so other programs' `NOTRACK` rules do not apply to
+    /// the traffic between the pod and this node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_kept_tracked: bool,
 }
 
 /// The unique key of a [`PolicyRow`]. Keys sort in creation order: an object depends only on objects with smaller keys.

@@ -70,7 +70,7 @@ pub mod priority {
     pub const AFTER_FIREWALLS: i32 = 105;
     /// Limits forwarding last, so that other programs can still reject a packet, as kube-proxy does for a Service without
     /// endpoints.
-    pub const TRANSIT: i32 = 106;
+    pub const EXPOSURE: i32 = 106;
     /// Pod policies on input run after IPVS (net/netfilter/ipvs/ip_vs_core.c, `ip_vs_ops4`). Packets that IPVS forwards
     /// are evaluated on output instead, when their backend is known.
     pub const POD_POLICY_INPUT: i32 = 110;

@@ -481,7 +481,12 @@ fn policies(epoch: u64) -> Vec<Row> {
     let (direction, otherwise) = (Direction::Ingress, StageVerdict::Deny);
     let (address, judgement) = ("10.0.0.1".parse().unwrap(), StageVerdict::Allow);
     let rows = [
-        PolicyRow::Table(PolicyTable { intact: true, epoch: Epoch::of(epoch), stages: BTreeSet::new() }),
+        PolicyRow::Table(PolicyTable {
+            intact: true,
+            epoch: Epoch::of(epoch),
+            stages: BTreeSet::new(),
+            keeps_tracked: false,
+        }),
         PolicyRow::PeerSet(PeerSet {
             id,
             direction,

@@ -1,4 +1,4 @@
-//! Detects other programs' routes and rules that take precedence over Tartan's and divert traffic to a peer's pods. The
+//! Detects other programs' routes and rules that take precedence over Tartan's and divert traffic to pods. The
 //! agent reports them, and never changes them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +18,8 @@ const MAX_PEERS: usize = 128;
 const MAX_PODS: usize = 512;
 /// The routing table that holds Tartan's routes (rtnetlink(7), `RT_TABLE_MAIN`).
 const MAIN_TABLE: u32 = 254;
+/// The routing table with the host's own addresses (`RT_TABLE_LOCAL`).
+const LOCAL_TABLE: u32 = 255;
 /// The rule priority to suggest if the conflicting rule's priority is unknown.
 const FALLBACK_PRIORITY: u32 = 100;
 
@@ -30,7 +32,7 @@ pub(crate) struct OtherRoutes {
     pub(crate) peers: BTreeSet<NodeId>,
 }
 
-/// Finds the routes that packets to other nodes' pods take instead of Tartan's.
+/// Finds the routes that packets to pods take instead of Tartan's.
 ///
 /// Lookups are compared with the reconciler's routes. `world` may have newer routes that are not installed yet, and
 /// those would wrongly appear overridden.
@@ -89,7 +91,27 @@ pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconcile
         };
         (message, cuts)
     });
-    OtherRoutes { messages: messages.collect(), peers }
+    let mut messages: Vec<_> = messages.collect();
+    // A rule that also diverts the peers' traffic is reported once.
+    if messages.is_empty() {
+        messages.extend(rule_for_own_pods(kernel, world).map(|message| (message, None)));
+    }
+    OtherRoutes { messages, peers }
+}
+
+/// Describes a rule that sends the packets for this node's own pods to another table, as that of a VPN's exit node does.
+fn rule_for_own_pods(kernel: &mut impl NodeKernel, world: &World) -> Option<String> {
+    let mut one_per_block = BTreeMap::new();
+    for pod in world.workloads.in_service() {
+        one_per_block.extend(pod.blocks.iter().copied().zip(pod.addresses.iter().copied()));
+    }
+    for (block, address) in one_per_block {
+        let taken = kernel.route_to(address);
+        if taken.as_ref().is_some_and(|route| ![MAIN_TABLE, LOCAL_TABLE].contains(&route.table)) {
+            return Some(describe(kernel, world, taken, world.local.name(), block, 1));
+        }
+    }
+    None
 }
 
 /// Returns a sample of the addresses of remote pods. If the pods are unknown, it is spread evenly over the peers' blocks.

@@ -15,7 +15,7 @@ use tartan_model::{Family, IfName};
 
 pub use shared::{
     DENY_CHAINS, EPOCH_SET, HAIRPIN, ISOLATED, LOCAL_PODS, LOG_GROUP, PROTOCOLS_WITH_PORTS, TO_NODE_PODS,
-    identity_map, log_prefix, verdict_of,
+    TRACKED_PODS, identity_map, log_prefix, verdict_of,
 };
 use shared::{
     DENY_OTHER, MARK_EPOCH, NO_CONNECTION, accept_current_epoch, by_identity, client, deny_chain, is_reply,
@@ -33,6 +33,8 @@ use crate::reserved::{mark, priority};
 
 /// The base chain for forwarded packets.
 pub const FORWARD: &str = "forward";
+/// The first of the base chains that [`keep_tracked`] returns.
+pub const TRACKED_IN: &str = "tracked_in";
 /// Chain that evaluates a connection that is not marked with the current policy generation, and marks it if allowed.
 const EVALUATE: &str = "judge";
 /// Chain that evaluates a connection like [`EVALUATE`], but does not mark it with the policy generation.
@@ -49,7 +51,9 @@ pub fn sets(stages: &BTreeSet<Stage>) -> Vec<Set> {
     all.extend(strays::TAG_SETS);
     for family in Family::ALL {
         all.extend(Direction::ALL.map(|direction| identity_map(direction, family)));
-        all.extend([&LOCAL_PODS, &ISOLATED, &TO_NODE_PODS, &HAIRPIN].map(|sets| &sets[family]));
+        all.extend(
+            [&LOCAL_PODS, &ISOLATED, &TO_NODE_PODS, &TRACKED_PODS, &HAIRPIN].map(|sets| &sets[family]),
+        );
     }
     all.into_iter().chain(remote::sets()).chain(learned::sets()).cloned().chain(hosts::sets(stages)).collect()
 }
@@ -104,7 +108,9 @@ pub fn chains(table: &PolicyTable) -> Vec<Chain> {
         Chain::filter("input", Hook::Input, priority::POD_POLICY_INPUT, input),
         Chain::filter("output", Hook::Output, priority::POD_POLICY, output),
     ]);
-    all.extend(keep_tracked());
+    if table.keeps_tracked {
+        all.extend(keep_tracked());
+    }
     all.extend(learned::chains());
     all.extend(hosts::chains(stages));
     all
@@ -142,7 +148,7 @@ fn to_node() -> Vec<Rule> {
     // No policy can be evaluated for a packet without a connection.
     rules.extend(neighbor_discovery());
     for family in Family::ALL {
-        let from_pod = TO_NODE_PODS[family].contains([Field::Source(family)]);
+        let from_pod = TRACKED_PODS[family].contains([Field::Source(family)]);
         let is_odd = Statement::InState(&[Invalid, Untracked]);
         rules.push(vec![is_odd, is_family(family), from_pod, goto(DENY_OTHER)]);
     }
@@ -154,18 +160,18 @@ fn to_node() -> Vec<Rule> {
     rules
 }
 
-/// Returns the chains that keep the traffic between this node and the pods in [`TO_NODE_PODS`] tracked. NodeLocal DNSCache, for
+/// Returns the chains that keep the traffic between this node and the pods in [`TRACKED_PODS`] tracked. NodeLocal DNSCache, for
 /// example, exempts its address from conntrack.
-fn keep_tracked() -> [Chain; 2] {
+pub fn keep_tracked() -> [Chain; 2] {
     let (mut received, mut sent) = (Vec::new(), Vec::new());
     for family in Family::ALL {
         let [from_pod, to_pod] =
-            [Field::Source, Field::Destination].map(|end| TO_NODE_PODS[family].contains([end(family)]));
+            [Field::Source, Field::Destination].map(|end| TRACKED_PODS[family].contains([end(family)]));
         received.push(vec![is_family(family), from_pod, Statement::ToThisHost, Statement::KeepTracked]);
         sent.push(vec![is_family(family), to_pod, Statement::KeepTracked]);
     }
     [
-        Chain::filter("tracked_in", Hook::Prerouting, priority::KEEP_TRACKED, received),
+        Chain::filter(TRACKED_IN, Hook::Prerouting, priority::KEEP_TRACKED, received),
         Chain::filter("tracked_out", Hook::Output, priority::KEEP_TRACKED, sent),
     ]
 }

@@ -69,9 +69,17 @@ fn table_rows(world: &World) -> Vec<rows::PolicyRow> {
         return Vec::new();
     }
     let (epoch, stages) = (rows::Epoch::of(world.policy.epoch()), host_rows::host_stages(&world.policy));
-    let table = rows::PolicyRow::Table(rows::PolicyTable { intact: true, epoch, stages });
+    let keeps_tracked =
+        world.workloads.interfaces().any(|endpoint| has_egress_policy_to_node(world, endpoint));
+    let table = rows::PolicyRow::Table(rows::PolicyTable { intact: true, epoch, stages, keeps_tracked });
     let failsafe = world.policy.hosts().failsafe().iter().cloned().map(rows::PolicyRow::Failsafe);
     [table].into_iter().chain(failsafe).chain(host_rows::no_policy_rows(&world.policy)).collect()
+}
+
+/// Returns true if a local pod has egress policies, and they apply to its traffic to this node.
+fn has_egress_policy_to_node(world: &World, endpoint: &Endpoint) -> bool {
+    let [_, egress] = world.policy.engine().identities_of(&EndpointId::pod(world.local.id(), &endpoint.key));
+    egress.is_some() && world.networks.get(&endpoint.network).is_some_and(Network::has_policy_to_node)
 }
 
 fn address_set(world: &World, id: u64) -> Option<rows::AddressSet> {
@@ -173,6 +181,7 @@ pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::Pol
     let network = world.networks.get(&endpoint.network);
     let is_judged_to_node = network.is_some_and(Network::has_policy_to_node);
     let is_isolated = !identities.is_empty();
+    let is_kept_tracked = has_egress_policy_to_node(world, endpoint);
     let address_rows = |address: IpAddr, directions: &[Direction]| {
         let bindings = identities.iter().filter(|(direction, _)| directions.contains(direction));
         let bindings = bindings.map(|(direction, id)| {
@@ -184,6 +193,7 @@ pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::Pol
             address,
             is_isolated,
             filters_egress_to_node: is_judged_to_node,
+            is_kept_tracked: is_kept_tracked && is_judged_to_node,
         });
         bindings.chain([own]).collect::<Vec<_>>()
     };

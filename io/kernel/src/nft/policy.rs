@@ -18,6 +18,8 @@ mod tags;
 mod write;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
 
 use tartan_dataplane::lookups::learned::LearnedAddress;
 use tartan_dataplane::nftables::TableId;
@@ -32,7 +34,7 @@ use super::writer::{
 use super::{socket, support};
 use crate::conntrack::Conntrack;
 use crate::fast_path::Affected;
-use crate::{KernelError, Refused, TcpConnection, sys};
+use crate::{KernelError, Refused, TcpConnection, netns, sys};
 use phase::Phase;
 use read::TableContents;
 use replace::Replacement;
@@ -201,6 +203,13 @@ impl Policy {
                         // The switch writes these objects again, and reports any error.
                         self.writer.commit(write::new_host_endpoints(&changes)).ok();
                     }
+                    if *phase == Phase::Switch
+                        && let Err(error) = self.track_exempted(&changes)
+                    {
+                        tracing::warn!(
+                            "egress policies may miss untracked connections to this node: {error}"
+                        );
+                    }
                     self.commit(&own)
                 }
             };
@@ -212,6 +221,18 @@ impl Policy {
         let switched = changes.iter().zip(phases).filter(|(_, phase)| *phase == Phase::Switch);
         switched.for_each(|(change, _)| all.affected.add(change.subjects().filter(|_| !all.is_stale)));
         all
+    }
+
+    /// Adds conntrack entries for the TCP connections between this node and the pods that get their first egress policy. If a
+    /// `NOTRACK` rule has exempted such a connection, conntrack would take the next sender for the client.
+    fn track_exempted(&mut self, changes: &[RowChange<'_>]) -> Result<(), KernelError> {
+        let pods: BTreeSet<IpAddr> = changes.iter().filter_map(RowChange::newly_tracked).collect();
+        if pods.is_empty() {
+            return Ok(());
+        }
+        let mut connections = TcpConnection::all_in(netns::current()?.as_fd())?;
+        connections.retain(|it| pods.contains(&it.client.ip()) || pods.contains(&it.server.ip()));
+        self.connections.track(&connections).map(drop)
     }
 
     /// Applies either all steps or none.

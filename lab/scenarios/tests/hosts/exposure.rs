@@ -1,12 +1,13 @@
 //! Tests who reaches pods from outside the cluster, and what pods reach on their node and in the store.
 
+use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tartan_scenarios::policies::{add_pods, apply};
-use tartan_scenarios::{Lab, Place, inside};
+use tartan_scenarios::policies::{add_pods, apply, only_from};
+use tartan_scenarios::{Lab, Place, inside, wait_until};
 
 use crate::{OUTSIDE, sh};
 
@@ -83,7 +84,7 @@ fn pods_cannot_reach_an_etcd_on_their_node_at_its_link_local_address() {
 #[test]
 fn notrack_rules_do_not_let_a_denied_pod_reach_its_node() {
     let lab = Lab::up("t-notrack", &["--preset", "canal", "--nodes", "1", "--pods", "0"]);
-    add_pods(&lab, &["denied@n1", "allowed@n1"]);
+    add_pods(&lab, &["denied@n1", "allowed@n1", "free@n1"]);
     sh(
         &lab,
         "n1",
@@ -92,17 +93,41 @@ fn notrack_rules_do_not_let_a_denied_pod_reach_its_node() {
          iptables-nft -t raw -A OUTPUT -s 169.254.20.10 -p tcp --sport 53 -j NOTRACK",
     );
     let cache: SocketAddr = "169.254.20.10:53".parse().unwrap();
-    let _server = inside(&lab.netns("n1"), || TcpListener::bind(cache)).unwrap();
+    let server = inside(&lab.netns("n1"), || TcpListener::bind(cache)).unwrap();
     let connects = |pod: &str| {
         let connect = || TcpStream::connect_timeout(&cache, Duration::from_secs(1)).is_ok();
         inside(&lab.netns(&format!("default_{pod}")), connect)
     };
-    assert!(connects("denied"));
+    let has_chains = || sh(&lab, "n1", "nft list table inet tartan-policy").contains("chain tracked_in");
+    apply(&lab, &only_from("free", &["allowed"]));
+    let [mut denied, mut allowed] = ["default_denied", "default_allowed"].map(|pod| {
+        let client = inside(&lab.netns(pod), || TcpStream::connect(cache)).unwrap();
+        [client, server.accept().unwrap().0]
+    });
+    assert!(connects("denied") && !has_chains());
     for (app, rules) in [("denied", json!([])), ("allowed", json!([{"ports": [{"port": 53}]}]))] {
         let spec =
             json!({"podSelector": {"matchLabels": {"app": app}}, "policyTypes": ["Egress"], "egress": rules});
         let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": app}, "spec": spec});
         apply(&lab, &policy.to_string());
     }
-    assert!(connects("allowed") && !connects("denied"));
+    assert!(connects("allowed") && !connects("denied") && connects("free") && has_chains());
+    // The node sends the first tracked segment, but is still the server.
+    let passes = |[client, server]: &mut [TcpStream; 2]| {
+        server.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+        server.write_all(b"a").unwrap();
+        client.write_all(b"q").unwrap();
+        server.read_exact(&mut [0]).is_ok()
+    };
+    assert!(passes(&mut allowed) && !passes(&mut denied));
+    // The host's rules still apply to a pod without egress policies.
+    let tracked = sh(&lab, "n1", "conntrack -L -d 169.254.20.10");
+    let is_tracked =
+        |pod: &str| tracked.contains(&format!("src={} ", lab.addresses(&format!("default/{pod}"))[0]));
+    assert!(is_tracked("allowed") && !is_tracked("free"), "{tracked}");
+
+    lab.verb("n1", &["delete", "networkpolicy", "allowed"]).ok();
+    lab.verb("n1", &["delete", "networkpolicy", "denied"]).ok();
+    wait_until("the chains are gone", Duration::from_secs(10), || !has_chains());
+    assert!(connects("denied"));
 }

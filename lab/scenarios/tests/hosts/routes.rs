@@ -64,6 +64,25 @@ fn routes_and_rules_that_win_elsewhere_are_named() {
     wait_until("the condition is cleared", WAIT_TIMEOUT, || told(&lab, "n1", "OtherRouteWins").is_empty());
 }
 
+/// The rules are those of a Tailscale exit node.
+#[test]
+fn a_rule_that_diverts_a_single_nodes_pods_is_named() {
+    let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "1", "--family", "dual"]);
+    sh(&lab, "n1", "ip link add wg0 type veth peer name wg1; ip link set wg0 up; ip link set wg1 up");
+    let named = || told(&lab, "n1", "OtherRouteWins");
+    for (ip, pod) in ["ip -4", "ip -6"].into_iter().zip(lab.addresses("default/p1")) {
+        sh(
+            &lab,
+            "n1",
+            &format!("{ip} route add default dev wg0 table 52; {ip} rule add priority 5270 lookup 52"),
+        );
+        wait_until("the rule is named", WAIT_TIMEOUT, || named().contains("rule 5270"));
+        sh(&lab, "n1", named().rsplit(": ").next().expect("a command"));
+        wait_until("the condition is cleared", WAIT_TIMEOUT, || named().is_empty());
+        assert!(!sh(&lab, "n1", &format!("{ip} route get {pod}")).contains("wg0"));
+    }
+}
+
 #[test]
 fn peers_blames_a_rule_as_long_as_it_is_there() {
     let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1"]);

@@ -25,6 +25,8 @@ pub static LOCAL_PODS: ByFamily = by_family!("here", |name, F| Set::new(name, &[
 pub static ISOLATED: ByFamily = by_family!("own", |name, F| Set::new(name, &[Address(F)]));
 /// The pods whose egress policies also apply to traffic to this node.
 pub static TO_NODE_PODS: ByFamily = by_family!("to_node", |name, F| Set::new(name, &[Address(F)]));
+/// The pods among [`TO_NODE_PODS`] that have egress policies.
+pub static TRACKED_PODS: ByFamily = by_family!("tracked", |name, F| Set::new(name, &[Address(F)]));
 /// Each isolated pod's address paired with itself, so that a pod can always connect to itself.
 pub static HAIRPIN: ByFamily = by_family!("itself", |name, F| Set::new(name, &[Address(F); 2]));
 

@@ -1,6 +1,7 @@
 //! Translates row changes into a transaction that either updates the policy table in place or writes a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use tartan_bpf::Subject;
 use tartan_dataplane::nftables::{Chain, Set, TableId};
@@ -53,6 +54,14 @@ impl<'a> RowChange<'a> {
             Some(PolicyRow::Table(table)) => Some(table),
             _ => None,
         }
+    }
+
+    /// Returns the address of a running pod whose traffic with this node is kept tracked from now on.
+    pub(super) fn newly_tracked(&self) -> Option<IpAddr> {
+        let (Some(PolicyRow::Own(old)), Some(PolicyRow::Own(new))) = (self.old, self.new) else {
+            return None;
+        };
+        (new.is_kept_tracked && !old.is_kept_tracked).then_some(new.address)
     }
 
     /// Returns true if the change modifies an interval set. The kernel activates such changes only after the rest of
@@ -140,7 +149,7 @@ pub(super) fn in_place(changes: &[RowChange<'_>], mode: WriteMode, skipped: &BTr
     }
     for (number, change) in steps() {
         if let Some((table, old)) = change.table().zip(change.old_table()) {
-            writer.remove_unused_stages(Origin::Step(number), table, old);
+            writer.remove_unused(Origin::Step(number), table, old);
         }
     }
     writer.txn
@@ -287,8 +296,11 @@ impl Writer {
     /// Writes the table and its static sets and chains. If those are intact and unchanged, writes only
     /// the epoch, which appears in one set and one rule.
     fn table(&mut self, origin: Origin, table: &PolicyTable, flags: u32, old: Option<&PolicyTable>) {
-        if old.is_some_and(|old| old.has_rules_of(table)) {
+        if let Some(old) = old.filter(|old| old.has_rules_of(table)) {
             self.txn.at(origin).put_chains(self.id, &[rules::mark_epoch_chain(table.epoch)]);
+            if table.keeps_tracked && !old.keeps_tracked {
+                self.txn.at(origin).put_chains(self.id, &rules::keep_tracked());
+            }
         } else {
             self.txn.at(Origin::Table).add_table(self.id.family, self.id.name, flags);
             let batch = self.txn.at(origin);
@@ -308,9 +320,9 @@ impl Writer {
         }
     }
 
-    /// Deletes the chains and sets of host endpoint stages that are no longer in use.
-    fn remove_unused_stages(&mut self, origin: Origin, table: &PolicyTable, old: &PolicyTable) {
-        if old.stages.is_subset(&table.stages) {
+    /// Deletes the static chains and sets that are no longer in use, such as those of a host endpoint stage.
+    fn remove_unused(&mut self, origin: Origin, table: &PolicyTable, old: &PolicyTable) {
+        if old.stages.is_subset(&table.stages) && old.keeps_tracked == table.keeps_tracked {
             return;
         }
         let [mut chains, needed] = [old, table].map(|table| {

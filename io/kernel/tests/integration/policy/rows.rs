@@ -324,6 +324,23 @@ fn stages_are_added_and_removed() {
     }
 }
 
+#[test]
+fn tracking_chains_are_added_and_removed() {
+    let scratch = Scratch::new();
+    for (epoch, keeps_tracked) in (0..).zip([false, true, false, false, true, true, false]) {
+        // Each agent takes over the other state, and then switches twice.
+        let mut kernel = scratch.kernel();
+        let mut state = kernel.read(&[]).unwrap();
+        for (step, keeps_tracked) in (0..).zip([keeps_tracked, !keeps_tracked, keeps_tracked]) {
+            let epoch = Epoch::of(3 * epoch + step);
+            let table = PolicyTable { intact: true, epoch, stages: BTreeSet::new(), keeps_tracked };
+            let want = vec![Row::Policy(PolicyRow::Table(table))];
+            settle(&mut kernel, &mut state, &want);
+            assert_eq!(read(&mut kernel), want);
+        }
+    }
+}
+
 /// The old and the new ranges may overlap or be adjacent.
 #[test]
 fn address_set_is_updated_incrementally() {
@@ -494,7 +511,8 @@ fn table_is_owned_and_taken_over_after_restart() {
     // A second agent cannot write the table while the first one owns it.
     let mut second = scratch.kernel();
     let mut found = read(&mut second);
-    let taken_over = PolicyTable { intact: false, epoch: Epoch::of(0), stages: BTreeSet::new() };
+    let taken_over =
+        PolicyTable { intact: false, epoch: Epoch::of(0), stages: BTreeSet::new(), keeps_tracked: true };
     assert_eq!(found[0], Row::Policy(PolicyRow::Table(taken_over)));
     let step = change(&found[0], &policy_table(1));
     assert!(matches!(second.apply(&[step])[..], [Err(StepError::Kernel { errno: libc::EPERM, .. })]));

@@ -28,10 +28,11 @@ pub static INTERNAL: ByFamily =
 /// The ranges of Service addresses that this node announces, each paired with itself.
 pub static SERVICE_RANGES: ByFamily =
     by_family!("services", |name, F| Set::new(name, &[Prefix(F); 2]).intervals());
-/// The addresses of this node's pods in a layer 2 segment that spans nodes. Connections to them are never masqueraded.
+/// The addresses of this node's pods. Connections to them are never masqueraded.
 pub static LOCAL_PODS: ByFamily = by_family!("local", |name, F| Set::new(name, &[Address(F)]));
 
 pub(crate) const MASQUERADE_CHAIN: &str = "way_out";
+pub(crate) const TUNNEL_CHAIN: &str = "outer";
 pub(crate) const ISOLATION_CHAIN: &str = "apart";
 
 /// The source ports of masqueraded connections. Servers listen on lower ones, and so does VXLAN (8472): its packets are
@@ -44,11 +45,12 @@ pub(crate) fn sets() -> impl Iterator<Item = &'static Set> {
         .flat_map(|sets| &sets.0)
 }
 
-/// Returns the chains that masquerade pods' connections to the outside, and in a cross-node layer 2 segment also
-/// connections from the outside to pods on other nodes. Tunnel packets between nodes are exempt from conntrack, so that
-/// no program translates the source address by which the anti-spoofing rules accept them.
-pub(crate) fn chains() -> Vec<Chain> {
-    // Most connections are between pods. They come first, because lookups in interval sets are slow.
+/// Returns the chain that masquerades pods' connections to the outside, and in a cross-node layer 2 segment also
+/// connections from the outside to pods on other nodes.
+pub(crate) fn chain() -> Chain {
+    // Most connections are between pods. These rules spare them the slow lookups in interval sets.
+    let mut rules = vec![vec![is(Field::Iifname, PODS), is(Field::Oifname, DEVICES), ACCEPT]];
+    rules.extend(Family::ALL.map(|f| vec![is_family(f), LOCAL_PODS[f].contains([Destination(f)]), ACCEPT]));
     let kept = Family::ALL
         .map(|f| vec![is_family(f), NOT_MASQUERADED[f].contains([Source(f), Destination(f)]), ACCEPT]);
     // Bridged frames pass this hook too, such as those to 255.255.255.255, and their receivers' policies need the real
@@ -58,10 +60,19 @@ pub(crate) fn chains() -> Vec<Chain> {
             (MASQUERADED[f].contains([Source(f); 2]), MASQUERADED[f].lacks([Destination(f); 2]));
         vec![is(Field::Oifname, DEVICES), is_family(f), from_pod, to_no_pod, ACCEPT]
     });
-    let leaving = Family::ALL.map(|f| {
-        let to_other_node = LOCAL_PODS[f].lacks([Destination(f)]);
-        vec![is_family(f), MASQUERADED[f].contains([Source(f), Destination(f)]), to_other_node, goto("leave")]
-    });
+    let leaving = Family::ALL
+        .map(|f| vec![is_family(f), MASQUERADED[f].contains([Source(f), Destination(f)]), goto("leave")]);
+    Chain::nat(
+        MASQUERADE_CHAIN,
+        Hook::Postrouting,
+        SOURCE_NAT,
+        [&rules[..], &kept, &bridged, &leaving].concat(),
+    )
+}
+
+/// Returns the chains that exempt tunnel packets between nodes from conntrack, so that no program translates the source
+/// address by which the anti-spoofing rules accept them.
+pub(crate) fn tunnel_chains() -> [Chain; 3] {
     let between_nodes = Family::ALL.map(|f| {
         vec![
             is_family(f),
@@ -73,10 +84,9 @@ pub(crate) fn chains() -> Vec<Chain> {
     // Once masqueraded, a pod's packet to an unpublished address of a node would pass for a tunnel packet.
     let forged =
         [PODS, DEVICES].map(|link| vec![is(Field::Iifname, link), VNIS.contains(VNI), deny(Reason::Tunnel)]);
-    let to_tunnel = || vec![vec![is(Field::Protocol, UDP), TUNNEL_PORTS.contains(PORT), goto("outer")]];
-    vec![
-        Chain::nat(MASQUERADE_CHAIN, Hook::Postrouting, SOURCE_NAT, [kept, bridged, leaving].concat()),
-        Chain::new("outer", [between_nodes, forged].concat()),
+    let to_tunnel = || vec![vec![is(Field::Protocol, UDP), TUNNEL_PORTS.contains(PORT), goto(TUNNEL_CHAIN)]];
+    [
+        Chain::new(TUNNEL_CHAIN, [between_nodes, forged].concat()),
         Chain::filter("outer_in", Hook::Prerouting, TUNNEL_NOTRACK, to_tunnel()),
         Chain::filter("outer_out", Hook::Output, TUNNEL_NOTRACK, to_tunnel()),
     ]

@@ -114,9 +114,9 @@ pub struct PolicyTable {
     /// The stages at which policies apply to the node's own interfaces. If the set is empty, host policies add no cost
     /// per packet. Otherwise it contains [`Stage::Local`], and [`Stage::BeforeDnat`] implies [`Stage::Forwarded`].
     pub stages: BTreeSet<Stage>,
-    /// True if any pod [is kept tracked](LocalPodAddress::is_kept_tracked). The chains for that slow every packet down.
+    /// True if egress policies apply to some pod's traffic to this node. The chains for that slow every packet down.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_tracked: bool,
+    pub guards_node: bool,
 }
 
 impl PolicyTable {
@@ -257,13 +257,9 @@ pub struct LocalPodAddress {
     /// True if policies apply to the pod in at least one direction. Packets that conntrack cannot assign to a
     /// connection are then dropped, and traffic from the pod to itself is allowed.
     pub is_isolated: bool,
-    /// True if the pod's egress policies also apply to its traffic to this node.
+    /// True if the pod has egress policies, and they also apply to its traffic to this node.
     #[serde(rename = "is_judged_to_node")]
     pub filters_egress_to_node: bool,
-    /// True if the pod also has egress policies. They need conntrack, so other programs' `NOTRACK` rules do not apply to
-    /// the traffic between the pod and this node.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_kept_tracked: bool,
 }
 
 /// The unique key of a [`PolicyRow`]. Keys sort in creation order: an object depends only on objects with smaller keys.

@@ -47,6 +47,9 @@ pub struct Parts {
     /// The node has no routed pods, and gets none.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_routed_pods: bool,
+    /// The node masquerades, but has no tunnel packets to exempt from that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_tunnels: bool,
 }
 
 impl Ruleset {
@@ -63,6 +66,7 @@ impl Ruleset {
             isolation: has(masquerade::ISOLATION_CHAIN),
             bridge_policy: has(antispoof::SEEN_CHAIN),
             host_ports: has(host_ports::CHAIN),
+            no_tunnels: has(masquerade::MASQUERADE_CHAIN) && !has(masquerade::TUNNEL_CHAIN),
             ..Parts::default()
         };
         Ruleset { parts: Some(parts), refuses_plain: has(plain::CHAIN), ..Ruleset::default() }
@@ -82,7 +86,12 @@ impl Ruleset {
         if parts.masquerade || parts.host_ports {
             inet.chains.push(masquerade::leave());
         }
-        inet.chains.extend(parts.masquerade.then(masquerade::chains).into_iter().flatten());
+        if parts.masquerade {
+            inet.chains.push(masquerade::chain());
+        }
+        if parts.masquerade && !parts.no_tunnels {
+            inet.chains.extend(masquerade::tunnel_chains());
+        }
         inet.chains.extend(parts.host_ports.then(host_ports::chains).into_iter().flatten());
         inet.chains.extend(parts.bridge_policy.then(antispoof::mark_seen));
         inet.chains.extend(self.refuses_plain.then(|| plain::chains(parts.masquerade)).into_iter().flatten());

@@ -260,8 +260,6 @@ pub struct EndpointChoice {
     pub awaits_labels: bool,
     /// The bridge to attach the interface to, or `None` for a routed pod.
     pub bridge: Option<IfName>,
-    /// True if the pod's network is one Ethernet segment across all nodes.
-    pub in_segment: bool,
     /// The subnet and gateway for each of the endpoint's addresses, in the same order.
     pub networks: Vec<PodNetwork>,
     /// The MAC address of the pod's gateway, which is the bridge or the host end of the veth pair.

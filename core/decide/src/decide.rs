@@ -403,7 +403,6 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
     let bridge = bridge.map(|bridge| bridge.name);
     let network = world.networks.get(&endpoint.network);
     let may_take_sleeve = network.is_some_and(|network| paths::may_take_sleeve(world, network));
-    let in_segment = network.is_some_and(Network::is_segment);
     let network_of = |(address, block): (&IpAddr, &Cidr)| {
         let network = pod_network(world, &endpoint.network, endpoint.attachment, *address, block);
         PodNetwork {
@@ -424,7 +423,6 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
         open: open && !awaits_labels,
         awaits_labels,
         bridge,
-        in_segment,
         networks,
         gateway_mac,
         sources,

@@ -139,6 +139,7 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
         host_ports: node.has_host_ports || !node.fallback_resolvers.is_empty(),
         no_bridged_pods: !node.attachments.contains(&Attachment::Bridge),
         no_routed_pods: !node.attachments.contains(&Attachment::Routed),
+        no_tunnels: !out.masquerade.is_empty() && node.tunnels.is_empty(),
     });
     let mut features: Vec<_> = node.services.iter().map(tartan_dataplane::services::table).collect();
     if node.has_gateways {

@@ -485,7 +485,7 @@ fn policies(epoch: u64) -> Vec<Row> {
             intact: true,
             epoch: Epoch::of(epoch),
             stages: BTreeSet::new(),
-            keeps_tracked: false,
+            guards_node: false,
         }),
         PolicyRow::PeerSet(PeerSet {
             id,

@@ -15,7 +15,7 @@ use tartan_model::{Family, IfName};
 
 pub use shared::{
     DENY_CHAINS, EPOCH_SET, HAIRPIN, ISOLATED, LOCAL_PODS, LOG_GROUP, PROTOCOLS_WITH_PORTS, TO_NODE_PODS,
-    TRACKED_PODS, identity_map, log_prefix, verdict_of,
+    identity_map, log_prefix, verdict_of,
 };
 use shared::{
     DENY_OTHER, MARK_EPOCH, NO_CONNECTION, accept_current_epoch, by_identity, client, deny_chain, is_reply,
@@ -33,8 +33,8 @@ use crate::reserved::{mark, priority};
 
 /// The base chain for forwarded packets.
 pub const FORWARD: &str = "forward";
-/// The first of the base chains that [`keep_tracked`] returns.
-pub const TRACKED_IN: &str = "tracked_in";
+/// The base chain for packets to this node.
+pub const INPUT: &str = "input";
 /// Chain that evaluates a connection that is not marked with the current policy generation, and marks it if allowed.
 const EVALUATE: &str = "judge";
 /// Chain that evaluates a connection like [`EVALUATE`], but does not mark it with the policy generation.
@@ -51,9 +51,7 @@ pub fn sets(stages: &BTreeSet<Stage>) -> Vec<Set> {
     all.extend(strays::TAG_SETS);
     for family in Family::ALL {
         all.extend(Direction::ALL.map(|direction| identity_map(direction, family)));
-        all.extend(
-            [&LOCAL_PODS, &ISOLATED, &TO_NODE_PODS, &TRACKED_PODS, &HAIRPIN].map(|sets| &sets[family]),
-        );
+        all.extend([&LOCAL_PODS, &ISOLATED, &TO_NODE_PODS, &HAIRPIN].map(|sets| &sets[family]));
     }
     all.into_iter().chain(remote::sets()).chain(learned::sets()).cloned().chain(hosts::sets(stages)).collect()
 }
@@ -74,13 +72,6 @@ pub fn chains(table: &PolicyTable) -> Vec<Chain> {
     forward.extend([strays::entry(), accept_current_epoch()]);
     forward.extend(has_pre_dnat.then(|| vec![is_reply(), goto(EVALUATE_ONLY)]));
     forward.push(vec![goto(EVALUATE)]);
-    // Most packets arrive on the uplink, and are accepted at once. The rest share a single `goto`, because the kernel
-    // validates the target chains again for each rule that refers to them (net/netfilter/nf_tables_api.c,
-    // `nft_table_validate`).
-    let input = vec![
-        vec![is_not(Field::Iifname, PODS), is_not(Field::Iifname, DEVICES), ACCEPT],
-        vec![goto(TO_NODE)],
-    ];
     let mut output: Vec<Rule> =
         Family::ALL.map(|f| vec![is_family(f), LOCAL_PODS[f].lacks([Field::Source(f)]), ACCEPT]).into();
     // A message about a learned address has the pod's address too. To drop it would confirm that it has taken effect.
@@ -105,11 +96,10 @@ pub fn chains(table: &PolicyTable) -> Vec<Chain> {
         Chain::new(FROM_POD_ADDRESS, vec![accept_current_epoch(), vec![goto(EVALUATE)]]),
         Chain::new(TO_NODE, to_node()),
         Chain::filter(FORWARD, Hook::Forward, priority::POD_POLICY, forward),
-        Chain::filter("input", Hook::Input, priority::POD_POLICY_INPUT, input),
         Chain::filter("output", Hook::Output, priority::POD_POLICY, output),
     ]);
-    if table.keeps_tracked {
-        all.extend(keep_tracked());
+    if table.guards_node {
+        all.extend(node_chains());
     }
     all.extend(learned::chains());
     all.extend(hosts::chains(stages));
@@ -148,7 +138,7 @@ fn to_node() -> Vec<Rule> {
     // No policy can be evaluated for a packet without a connection.
     rules.extend(neighbor_discovery());
     for family in Family::ALL {
-        let from_pod = TRACKED_PODS[family].contains([Field::Source(family)]);
+        let from_pod = TO_NODE_PODS[family].contains([Field::Source(family)]);
         let is_odd = Statement::InState(&[Invalid, Untracked]);
         rules.push(vec![is_odd, is_family(family), from_pod, goto(DENY_OTHER)]);
     }
@@ -160,18 +150,26 @@ fn to_node() -> Vec<Rule> {
     rules
 }
 
-/// Returns the chains that keep the traffic between this node and the pods in [`TRACKED_PODS`] tracked. NodeLocal DNSCache, for
-/// example, exempts its address from conntrack.
-pub fn keep_tracked() -> [Chain; 2] {
+/// Returns the base chains that apply egress policies to pods' traffic to this node. They also keep that traffic tracked,
+/// because NodeLocal DNSCache, for example, exempts its address from conntrack.
+pub fn node_chains() -> [Chain; 3] {
+    // Most packets arrive on the uplink, and are accepted at once. The rest share a single `goto`, because the kernel
+    // validates the target chains again for each rule that refers to them (net/netfilter/nf_tables_api.c,
+    // `nft_table_validate`).
+    let input = vec![
+        vec![is_not(Field::Iifname, PODS), is_not(Field::Iifname, DEVICES), ACCEPT],
+        vec![goto(TO_NODE)],
+    ];
     let (mut received, mut sent) = (Vec::new(), Vec::new());
     for family in Family::ALL {
         let [from_pod, to_pod] =
-            [Field::Source, Field::Destination].map(|end| TRACKED_PODS[family].contains([end(family)]));
+            [Field::Source, Field::Destination].map(|end| TO_NODE_PODS[family].contains([end(family)]));
         received.push(vec![is_family(family), from_pod, Statement::ToThisHost, Statement::KeepTracked]);
         sent.push(vec![is_family(family), to_pod, Statement::KeepTracked]);
     }
     [
-        Chain::filter(TRACKED_IN, Hook::Prerouting, priority::KEEP_TRACKED, received),
+        Chain::filter(INPUT, Hook::Input, priority::POD_POLICY_INPUT, input),
+        Chain::filter("tracked_in", Hook::Prerouting, priority::KEEP_TRACKED, received),
         Chain::filter("tracked_out", Hook::Output, priority::KEEP_TRACKED, sent),
     ]
 }

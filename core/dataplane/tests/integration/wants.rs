@@ -115,12 +115,8 @@ fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
     let epoch = Epoch::of(dice.roll(3).into());
     let stages = [vec![], vec![Stage::Local], vec![Stage::Local, Stage::Forwarded]];
     let stages = dice.pick(&stages).unwrap();
-    let of_table = PolicyTable {
-        intact: true,
-        epoch,
-        stages: stages.iter().copied().collect(),
-        keeps_tracked: dice.is(),
-    };
+    let of_table =
+        PolicyTable { intact: true, epoch, stages: stages.iter().copied().collect(), guards_node: dice.is() };
     let mut rows = vec![PolicyRow::Table(of_table)];
     let sets: Vec<AddressSetId> = (0..3).filter(|_| dice.is()).map(AddressSetId).collect();
     rows.extend(sets.iter().map(|id| want_addresses(dice, *id)));
@@ -149,7 +145,6 @@ fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
                 address,
                 is_isolated: dice.is(),
                 filters_egress_to_node: dice.is(),
-                is_kept_tracked: dice.is(),
             }));
         }
     }

@@ -145,8 +145,9 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
         filter.extend(choice.extra_sources.iter().map(extra));
         filter.extend(lower_host_ports(endpoint));
         filter.extend(lower_receiver(endpoint).filter(|_| choice.is_receiver));
-        let local = endpoint.addresses.iter().filter(|_| choice.in_segment).copied();
-        filter.extend(local.map(|address| LOCAL_PODS.element(TableFamily::Inet, (address,))));
+        filter.extend(
+            endpoint.addresses.iter().map(|address| LOCAL_PODS.element(TableFamily::Inet, (*address,))),
+        );
     } else if choice.awaits_labels {
         // As soon as the link is up, the pod's kernel sends multicast listener reports from `::`. Allowing the pod's
         // MAC address keeps them from being reported as denied. Packets with any other source address are still

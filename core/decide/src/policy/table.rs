@@ -69,11 +69,17 @@ fn table_rows(world: &World) -> Vec<rows::PolicyRow> {
         return Vec::new();
     }
     let (epoch, stages) = (rows::Epoch::of(world.policy.epoch()), host_rows::host_stages(&world.policy));
-    let keeps_tracked =
-        world.workloads.interfaces().any(|endpoint| has_egress_policy_to_node(world, endpoint));
-    let table = rows::PolicyRow::Table(rows::PolicyTable { intact: true, epoch, stages, keeps_tracked });
+    let guards_node = guards_node(world);
+    let table = rows::PolicyRow::Table(rows::PolicyTable { intact: true, epoch, stages, guards_node });
     let failsafe = world.policy.hosts().failsafe().iter().cloned().map(rows::PolicyRow::Failsafe);
     [table].into_iter().chain(failsafe).chain(host_rows::no_policy_rows(&world.policy)).collect()
+}
+
+/// Returns true if egress policies apply to some pod's traffic to this node. In a segment, remote pods' broadcasts reach it too.
+fn guards_node(world: &World) -> bool {
+    let has_segment = world.networks.iter().any(Network::is_segment);
+    world.workloads.interfaces().any(|endpoint| has_egress_policy_to_node(world, endpoint))
+        || has_segment && world.policy.engine().has_remote_egress_rules()
 }
 
 /// Returns true if a local pod has egress policies, and they apply to its traffic to this node.
@@ -178,10 +184,8 @@ pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::Pol
     let identities: Vec<(Direction, u64)> =
         identities.filter_map(|(direction, id)| Some((direction, id?))).collect();
     let about: String = endpoint.pod.to_string().chars().take(100).collect();
-    let network = world.networks.get(&endpoint.network);
-    let is_judged_to_node = network.is_some_and(Network::has_policy_to_node);
+    let is_judged_to_node = has_egress_policy_to_node(world, endpoint);
     let is_isolated = !identities.is_empty();
-    let is_kept_tracked = has_egress_policy_to_node(world, endpoint);
     let address_rows = |address: IpAddr, directions: &[Direction]| {
         let bindings = identities.iter().filter(|(direction, _)| directions.contains(direction));
         let bindings = bindings.map(|(direction, id)| {
@@ -193,7 +197,6 @@ pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::Pol
             address,
             is_isolated,
             filters_egress_to_node: is_judged_to_node,
-            is_kept_tracked: is_kept_tracked && is_judged_to_node,
         });
         bindings.chain([own]).collect::<Vec<_>>()
     };

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use proptest::prelude::*;
 use tartan_dataplane::antispoof::NODES;
+use tartan_dataplane::policy::PolicyRow;
 use tartan_dataplane::{Key, Route, RouteKind, Row};
 use tartan_decide::{
     Attached, Choice, Decision, PathState, Phase, Record, Scope, Update, World, lower, query,
@@ -411,6 +412,22 @@ proptest! {
                 prop_assert!(shared || other.is_none() || other == Some(scope.clone()), "{row}: {other:?} and {scope}");
             }
         }
+    }
+
+    /// Without those chains, a pod would reach its node although its egress policies deny that.
+    #[test]
+    fn the_node_has_its_chains_whenever_a_pod_needs_them(updates in update_sequence(60)) {
+        let mut world = world();
+        updates.into_iter().for_each(|update| { let _ = world.apply(update); });
+        world.finish_batch();
+        let (rows, _) = query::desired_state(&world);
+        let is_needed = rows.policies().any(|row| match row {
+            PolicyRow::Own(pod) => pod.filters_egress_to_node,
+            PolicyRow::Identity(identity) => identity.is_remote,
+            _ => false,
+        });
+        let has_chains = rows.policies().any(|row| matches!(row, PolicyRow::Table(table) if table.guards_node));
+        prop_assert!(has_chains || !is_needed);
     }
 
     #[test]

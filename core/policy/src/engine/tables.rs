@@ -94,6 +94,11 @@ impl<K: Key> Engine<K> {
         self.identities.get(&id).map(|shared| &shared.identity)
     }
 
+    /// Returns true if a pod on another node has an egress identity.
+    pub fn has_remote_egress_rules(&self) -> bool {
+        self.identities.values().any(|it| it.identity.is_remote && it.identity.direction == Direction::Egress)
+    }
+
     /// Returns a peer set's default verdicts, which apply to addresses without an entry of their own.
     pub fn peer_set(&self, id: PeerSetId) -> Option<PeerSetView<'_>> {
         let set = self.peer_sets.get(&id)?;

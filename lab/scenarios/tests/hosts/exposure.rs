@@ -98,7 +98,7 @@ fn notrack_rules_do_not_let_a_denied_pod_reach_its_node() {
         let connect = || TcpStream::connect_timeout(&cache, Duration::from_secs(1)).is_ok();
         inside(&lab.netns(&format!("default_{pod}")), connect)
     };
-    let has_chains = || sh(&lab, "n1", "nft list table inet tartan-policy").contains("chain tracked_in");
+    let has_chains = || sh(&lab, "n1", "nft list table inet tartan-policy").contains("chain tracked_in ");
     apply(&lab, &only_from("free", &["allowed"]));
     let [mut denied, mut allowed] = ["default_denied", "default_allowed"].map(|pod| {
         let client = inside(&lab.netns(pod), || TcpStream::connect(cache)).unwrap();

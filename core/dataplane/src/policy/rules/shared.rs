@@ -23,10 +23,8 @@ pub static EPOCH_SET: Set = Set::new("now", &[KeyType::Labels]).listed_as(&[Fiel
 pub static LOCAL_PODS: ByFamily = by_family!("here", |name, F| Set::new(name, &[Address(F)]));
 /// The local pods that are isolated, which means that a policy applies to them.
 pub static ISOLATED: ByFamily = by_family!("own", |name, F| Set::new(name, &[Address(F)]));
-/// The pods whose egress policies also apply to traffic to this node.
+/// The pods with egress policies that also apply to traffic to this node.
 pub static TO_NODE_PODS: ByFamily = by_family!("to_node", |name, F| Set::new(name, &[Address(F)]));
-/// The pods among [`TO_NODE_PODS`] that have egress policies.
-pub static TRACKED_PODS: ByFamily = by_family!("tracked", |name, F| Set::new(name, &[Address(F)]));
 /// Each isolated pod's address paired with itself, so that a pod can always connect to itself.
 pub static HAIRPIN: ByFamily = by_family!("itself", |name, F| Set::new(name, &[Address(F); 2]));
 

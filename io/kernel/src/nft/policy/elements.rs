@@ -10,7 +10,7 @@ use tartan_dataplane::policy::rules::peers::{
 };
 use tartan_dataplane::policy::rules::strays::STATIONS;
 use tartan_dataplane::policy::rules::{
-    EPOCH_SET, HAIRPIN, ISOLATED, LOCAL_PODS, TO_NODE_PODS, TRACKED_PODS, identity_map, verdict_of,
+    EPOCH_SET, HAIRPIN, ISOLATED, LOCAL_PODS, TO_NODE_PODS, identity_map, verdict_of,
 };
 use tartan_dataplane::policy::{
     AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
@@ -38,9 +38,6 @@ pub(super) fn local_pod(row: &LocalPodAddress) -> Vec<Element> {
     let mut all = vec![Element::new(LOCAL_PODS[family].name.clone(), key.clone(), None)];
     if row.filters_egress_to_node {
         all.push(Element::new(TO_NODE_PODS[family].name.clone(), key.clone(), None));
-    }
-    if row.is_kept_tracked {
-        all.push(Element::new(TRACKED_PODS[family].name.clone(), key.clone(), None));
     }
     if row.is_isolated {
         let twice = [&key[..], &key[..]].concat();

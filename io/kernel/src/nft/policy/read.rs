@@ -36,7 +36,7 @@ pub(super) struct TableContents {
     pub(super) epoch: Option<Epoch>,
     /// The host endpoint stages whose chains exist in the table.
     pub(super) stages: BTreeSet<Stage>,
-    keeps_tracked: bool,
+    guards_node: bool,
     /// All rows except the one that describes the table itself.
     pub(super) rows: Vec<PolicyRow>,
     /// True if the table has missing, modified or unknown objects.
@@ -48,7 +48,7 @@ pub(super) struct TableContents {
 impl TableContents {
     pub(super) fn table(&self, intact: bool) -> PolicyTable {
         let epoch = self.epoch.unwrap_or(Epoch::NONE);
-        PolicyTable { intact, epoch, stages: self.stages.clone(), keeps_tracked: self.keeps_tracked }
+        PolicyTable { intact, epoch, stages: self.stages.clone(), guards_node: self.guards_node }
     }
 }
 
@@ -180,7 +180,7 @@ impl Reader<'_> {
         self.found.is_damaged |= epoch.is_none();
         let has = |stage: &Stage| self.chains.contains_key(hosts::entry(*stage));
         self.found.stages = Stage::ALL.into_iter().filter(has).collect();
-        self.found.keeps_tracked = self.chains.contains_key(rules::TRACKED_IN);
+        self.found.guards_node = self.chains.contains_key(rules::INPUT);
         for chain in rules::chains(&self.found.table(true)) {
             let is_same = self.take_chain(&chain);
             self.found.is_damaged |= !is_same;
@@ -239,22 +239,15 @@ impl Reader<'_> {
             let mut isolated = BTreeSet::from_iter(read(&rules::ISOLATED, read_local_pod)?);
             let hairpin = BTreeSet::from_iter(read(&rules::HAIRPIN, read_hairpin)?);
             let mut to_node = BTreeSet::from_iter(read(&rules::TO_NODE_PODS, read_local_pod)?);
-            let mut tracked = BTreeSet::from_iter(read(&rules::TRACKED_PODS, read_local_pod)?);
             self.found.is_damaged |= isolated != hairpin;
             for address in local {
                 let is_isolated = isolated.remove(&address);
                 let filters_egress_to_node = to_node.remove(&address);
-                let is_kept_tracked = tracked.remove(&address);
-                let row = |address| LocalPodAddress {
-                    address,
-                    is_isolated,
-                    filters_egress_to_node,
-                    is_kept_tracked,
-                };
+                let row = |address| LocalPodAddress { address, is_isolated, filters_egress_to_node };
                 self.add_row(address.map(row).map(PolicyRow::Own));
             }
             // The remaining addresses belong to no local pod.
-            self.found.is_damaged |= !(isolated.is_empty() && to_node.is_empty() && tracked.is_empty());
+            self.found.is_damaged |= !(isolated.is_empty() && to_node.is_empty());
         }
         Ok(())
     }

@@ -61,7 +61,7 @@ impl<'a> RowChange<'a> {
         let (Some(PolicyRow::Own(old)), Some(PolicyRow::Own(new))) = (self.old, self.new) else {
             return None;
         };
-        (new.is_kept_tracked && !old.is_kept_tracked).then_some(new.address)
+        (new.filters_egress_to_node && !old.filters_egress_to_node).then_some(new.address)
     }
 
     /// Returns true if the change modifies an interval set. The kernel activates such changes only after the rest of
@@ -298,8 +298,8 @@ impl Writer {
     fn table(&mut self, origin: Origin, table: &PolicyTable, flags: u32, old: Option<&PolicyTable>) {
         if let Some(old) = old.filter(|old| old.has_rules_of(table)) {
             self.txn.at(origin).put_chains(self.id, &[rules::mark_epoch_chain(table.epoch)]);
-            if table.keeps_tracked && !old.keeps_tracked {
-                self.txn.at(origin).put_chains(self.id, &rules::keep_tracked());
+            if table.guards_node && !old.guards_node {
+                self.txn.at(origin).put_chains(self.id, &rules::node_chains());
             }
         } else {
             self.txn.at(Origin::Table).add_table(self.id.family, self.id.name, flags);
@@ -322,7 +322,7 @@ impl Writer {
 
     /// Deletes the static chains and sets that are no longer in use, such as those of a host endpoint stage.
     fn remove_unused(&mut self, origin: Origin, table: &PolicyTable, old: &PolicyTable) {
-        if old.stages.is_subset(&table.stages) && old.keeps_tracked == table.keeps_tracked {
+        if old.stages.is_subset(&table.stages) && old.guards_node == table.guards_node {
             return;
         }
         let [mut chains, needed] = [old, table].map(|table| {

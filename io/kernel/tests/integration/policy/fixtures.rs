@@ -32,7 +32,7 @@ pub(crate) fn policy_table(epoch: u64) -> Row {
 /// Returns the table row with the given host endpoint stages enabled.
 pub(crate) fn table_with_stages(epoch: u64, stages: &[Stage]) -> Row {
     let (epoch, stages) = (Epoch::of(epoch), stages.iter().copied().collect());
-    Row::Policy(PolicyRow::Table(PolicyTable { intact: true, epoch, stages, keeps_tracked: true }))
+    Row::Policy(PolicyRow::Table(PolicyTable { intact: true, epoch, stages, guards_node: true }))
 }
 
 /// Returns a peer set that denies every peer except its members and the `allowed` ranges.
@@ -141,7 +141,6 @@ pub(crate) fn local_pod(address: &str) -> Row {
         address: ip(address),
         is_isolated: true,
         filters_egress_to_node: true,
-        is_kept_tracked: true,
     }))
 }
 

@@ -325,15 +325,15 @@ fn stages_are_added_and_removed() {
 }
 
 #[test]
-fn tracking_chains_are_added_and_removed() {
+fn chains_for_the_node_are_added_and_removed() {
     let scratch = Scratch::new();
-    for (epoch, keeps_tracked) in (0..).zip([false, true, false, false, true, true, false]) {
+    for (epoch, guards_node) in (0..).zip([false, true, false, false, true, true, false]) {
         // Each agent takes over the other state, and then switches twice.
         let mut kernel = scratch.kernel();
         let mut state = kernel.read(&[]).unwrap();
-        for (step, keeps_tracked) in (0..).zip([keeps_tracked, !keeps_tracked, keeps_tracked]) {
+        for (step, guards_node) in (0..).zip([guards_node, !guards_node, guards_node]) {
             let epoch = Epoch::of(3 * epoch + step);
-            let table = PolicyTable { intact: true, epoch, stages: BTreeSet::new(), keeps_tracked };
+            let table = PolicyTable { intact: true, epoch, stages: BTreeSet::new(), guards_node };
             let want = vec![Row::Policy(PolicyRow::Table(table))];
             settle(&mut kernel, &mut state, &want);
             assert_eq!(read(&mut kernel), want);
@@ -512,7 +512,7 @@ fn table_is_owned_and_taken_over_after_restart() {
     let mut second = scratch.kernel();
     let mut found = read(&mut second);
     let taken_over =
-        PolicyTable { intact: false, epoch: Epoch::of(0), stages: BTreeSet::new(), keeps_tracked: true };
+        PolicyTable { intact: false, epoch: Epoch::of(0), stages: BTreeSet::new(), guards_node: true };
     assert_eq!(found[0], Row::Policy(PolicyRow::Table(taken_over)));
     let step = change(&found[0], &policy_table(1));
     assert!(matches!(second.apply(&[step])[..], [Err(StepError::Kernel { errno: libc::EPERM, .. })]));

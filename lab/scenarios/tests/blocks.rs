@@ -110,7 +110,7 @@ fn node_never_claims_a_block_reserved_for_another_node() {
     let pool = "{cidr: 10.99.0.0/28, blockSize: 29, reservations: [{node: n8, block: 10.99.0.0/29}, \
                 {node: n9, block: 10.99.0.8/29}]}";
     let refused = lab.apply("full", &format!("{{pools: [{pool}], vxlan: {{vni: 2}}}}"));
-    assert_eq!(refused.code, 1, "{refused:?}");
+    assert_eq!(refused.code, 3, "{refused:?}");
     let numbers = "no free block for this node: 2 in total, 0 held by nodes, 2 reserved;";
     assert!(refused.stderr.contains(numbers), "{refused:?}");
     let one = pool.replace("n9", "n1");

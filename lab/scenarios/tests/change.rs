@@ -102,8 +102,11 @@ fn node_address_inside_a_pool_does_not_affect_other_nodes() {
     let peers = lab.ask("n1", &["peers"]);
     let blocked = peers.as_array().expect("a list").iter().find(|row| row["node"] == "xb").expect("the node");
     assert!(blocked["blocked"].to_string().contains("10.244.9.9 is in pool"), "{peers}");
-    // The blocked node must not make `apply` fail while it waits for the nodes.
-    lab.apply("default", "{attachment: routed}").ok();
+    // Only the two nodes without an agent fail to confirm a change.
+    let applied = lab.apply("default", "{attachment: routed}");
+    let (_, unconfirmed) = applied.stderr.split_once("not in effect on every node: ").expect("the nodes");
+    let named = ["n1: ", "n2: ", "xa: ", "xb: "].map(|node| unconfirmed.contains(node));
+    assert_eq!((applied.code, named), (3, [false, false, true, true]), "{applied:?}");
 }
 
 #[test]

@@ -140,8 +140,8 @@ impl RoutedElection {
 
     /// Handles the payload of an echo request from another node.
     pub fn receive_request(&mut self, from: NodeId, payload: &[u8], now: Duration) {
-        if !payload.starts_with(QUESTION)
-            && let Some(beacon) = Beacon::decode(payload)
+        // A question is too short to be a beacon. Its first bytes do not tell, because a node's ID may begin with `?`.
+        if let Some(beacon) = Beacon::decode(payload)
             && beacon.node == from
         {
             self.heard_at.insert(from, now);

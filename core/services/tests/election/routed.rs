@@ -242,3 +242,24 @@ fn the_idle_traffic_does_not_grow_with_the_cluster() {
     });
     assert!(rates.iter().all(|rate| *rate < 250), "{rates:?} requests a second");
 }
+
+#[test]
+fn beacons_count_whatever_the_first_byte_of_the_senders_id() {
+    for holder in 1..usize::from(u8::MAX) {
+        let inputs = |node: usize, peer: usize| {
+            let ballot = Ballot::new(Seat::key(&name()), id(node), [(id(holder), "holder")].into());
+            let seats = BTreeMap::from([(name(), Seat { ballot, max_absence: None })]);
+            Seats { own: id(node), seats, peers: vec![id(peer)], is_current: true }
+        };
+        let [mut candidate, mut follower] = [inputs(holder, 0), inputs(0, holder)]
+            .map(|inputs| RoutedElection::new(inputs, &BTreeMap::new(), Duration::ZERO));
+        for now in (1..=160).map(|tick| TICK * tick) {
+            for (_, payload) in candidate.poll(now) {
+                follower.receive_request(id(holder), &payload, now);
+                candidate.receive_reply(id(0), &payload, now);
+            }
+            follower.poll(now);
+        }
+        assert_eq!(follower.elected().get(&name()), Some(&id(holder)));
+    }
+}

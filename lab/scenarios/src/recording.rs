@@ -131,6 +131,15 @@ impl Recording {
                 }
             }
         }
+        // Release 0.4.0 ignored the beacons of the recorded gateway node, because of its ID.
+        for node in NODES {
+            for row in answers[format!("{node} nodes")].as_array_mut().unwrap() {
+                if row.pointer("/conditions/0/code").is_some_and(|code| code == "EgressGatewayUnavailable") {
+                    row["conditions"] = Value::Array(Vec::new());
+                    row["state"] = "healthy".into();
+                }
+            }
+        }
         let mut addresses = Vec::new();
         for node in NODES {
             let pod = &answers[format!("{node} endpoints")][0];

@@ -32,7 +32,7 @@ pub(crate) struct OtherRoutes {
     pub(crate) peers: BTreeSet<NodeId>,
 }
 
-/// Finds the routes that packets to pods take instead of Tartan's.
+/// Finds other programs' routes that divert traffic to pods.
 ///
 /// Lookups are compared with the reconciler's routes. `world` may have newer routes that are not installed yet, and
 /// those would wrongly appear overridden.
@@ -99,7 +99,7 @@ pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconcile
     OtherRoutes { messages, peers }
 }
 
-/// Describes a rule that sends the packets for this node's own pods to another table, as that of a VPN's exit node does.
+/// Describes a rule that sends the packets for this node's own pods to another table, such as a VPN client's.
 fn rule_for_own_pods(kernel: &mut impl NodeKernel, world: &World) -> Option<String> {
     let mut one_per_block = BTreeMap::new();
     for pod in world.workloads.in_service() {

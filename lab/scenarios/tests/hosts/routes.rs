@@ -64,7 +64,7 @@ fn routes_and_rules_that_win_elsewhere_are_named() {
     wait_until("the condition is cleared", WAIT_TIMEOUT, || told(&lab, "n1", "OtherRouteWins").is_empty());
 }
 
-/// The rules are those of a Tailscale exit node.
+/// Tailscale adds these rules on a host that uses an exit node.
 #[test]
 fn a_rule_that_diverts_a_single_nodes_pods_is_named() {
     let lab = Lab::up("t-hosts", &["--nodes", "1", "--pods", "1", "--family", "dual"]);

@@ -320,7 +320,7 @@ impl Writer {
         }
     }
 
-    /// Deletes the static chains and sets that are no longer in use, such as those of a host endpoint stage.
+    /// Deletes the static chains and sets that are no longer in use, for example after a host endpoint is removed.
     fn remove_unused(&mut self, origin: Origin, table: &PolicyTable, old: &PolicyTable) {
         if old.stages.is_subset(&table.stages) && old.guards_node == table.guards_node {
             return;

@@ -125,10 +125,10 @@ spec:
             type: object
             properties:
               node: {type: string, description: The name of the node that the object applies to.}
-              nodeSelector: {type: string, description: Selects the nodes that the object applies to.}
+              nodeSelector: {type: string, pattern: &selector '^([ \t]*|[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*((&&|\|\|)[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*)*)$', description: Selects the nodes that the object applies to.}
               peerIP: {type: string, description: The address of the peer.}
               asNumber: {x-kubernetes-int-or-string: true, description: The number of the autonomous system.}
-              peerSelector: {type: string, description: Selects the nodes that are peers.}
+              peerSelector: {type: string, pattern: *selector, description: Selects the nodes that are peers.}
               password:
                 type: object
                 required: [secretKeyRef]
@@ -504,7 +504,7 @@ spec:
               natOutgoing: {type: boolean, description: Whether traffic that leaves the cluster gets the node's address.}
               disabled: {type: boolean, description: Whether new pods get no address from the pool.}
               disableBGPExport: {type: boolean, description: Whether routers outside the cluster get no routes to the pool.}
-              nodeSelector: {type: string, description: Selects the nodes that the object applies to.}
+              nodeSelector: {type: string, pattern: &selector '^([ \t]*|[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*((&&|\|\|)[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*)*)$', description: Selects the nodes that the object applies to.}
               allowedUses:
                 type: array
                 items:
@@ -515,7 +515,7 @@ spec:
                 type: string
                 enum: [Automatic, Manual]
                 description: With Manual, only pods that ask for the pool get its addresses.
-              namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+              namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
 ---
@@ -544,7 +544,7 @@ spec:
             properties:
               reservedCIDRs:
                 type: array
-                items: {type: string}
+                items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                 description: Addresses and ranges that pods get only if they ask for them.
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
@@ -613,9 +613,9 @@ spec:
             properties:
               tier: {type: string, description: The tier of the policy.}
               order: {type: number, description: The position in the order of evaluation. The lowest comes first.}
-              selector: {type: string, description: Selects by labels.}
-              serviceAccountSelector: {type: string, description: Selects pods by the labels of their service account.}
-              namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+              selector: {type: string, pattern: &selector '^([ \t]*|[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*((&&|\|\|)[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*)*)$', description: Selects by labels.}
+              serviceAccountSelector: {type: string, pattern: *selector, description: Selects pods by the labels of their service account.}
+              namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
               types:
                 type: array
                 items:
@@ -624,9 +624,24 @@ spec:
                 description: The directions that the policy applies to.
               ingress:
                 type: array
+                maxItems: 16384
                 items: &ingress-2
                   type: object
                   required: [action]
+                  # Without a protocol, a rule can have only named ports.
+                  anyOf:
+                  - required: [protocol]
+                  - properties:
+                      source: &named-ports
+                        properties:
+                          ports: {items: {pattern: '[^0-9:]', minimum: 65536}}
+                          notPorts: {maxItems: 0}
+                      destination: *named-ports
+                  x-kubernetes-validations:
+                  - message: icmp and notICMP need a protocol
+                    rule: "has(self.protocol) || !has(self.icmp) && !has(self.notICMP)"
+                  - message: http needs the action Allow
+                    rule: "!has(self.http) || self.action == 'Allow'"
                   properties:
                     action:
                       type: string
@@ -636,48 +651,49 @@ spec:
                       type: integer
                       enum: [4, 6]
                       description: Matches only IP version 4 or 6.
-                    protocol: {x-kubernetes-int-or-string: true, description: The IP protocol.}
-                    notProtocol: {x-kubernetes-int-or-string: true, description: Excludes an IP protocol.}
+                    protocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: The IP protocol.}
+                    notProtocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: Excludes an IP protocol.}
                     icmp:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Matches ICMP messages.
                     notICMP:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Excludes ICMP messages.
                     source:
                       type: object
                       properties: &source-fields-1
                         nets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses.
                         notNets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses that are excluded.
-                        selector: {type: string, description: Selects by labels.}
-                        notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        selector: {type: string, pattern: *selector, description: Selects by labels.}
+                        notSelector: {type: string, pattern: *selector, description: Excludes endpoints by their labels.}
                         domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
-                        namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+                        namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
                         services:
                           type: object
+                          required: [name]
                           properties:
                             name: {type: string, description: The name.}
                             namespace: {type: string, description: The namespace of the Service.}
                           description: Matches the endpoints of a Service.
                         ports:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: The ports.
                         notPorts:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: Ports that are excluded.
                         serviceAccounts:
                           type: object
@@ -686,7 +702,7 @@ spec:
                               type: array
                               items: {type: string}
                               description: Names of service accounts.
-                            selector: {type: string, description: Selects by labels.}
+                            selector: {type: string, pattern: *selector, description: Selects by labels.}
                           description: Matches pods by their service account.
                       description: Conditions on the client.
                     destination:
@@ -717,10 +733,19 @@ spec:
                           additionalProperties: {type: string}
                           description: Arbitrary key-value pairs.
                       description: Notes about the rule.
+                x-kubernetes-validations:
+                - message: domains is allowed only in egress rules
+                  rule: "!self.exists(r, has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for incoming connections.
               egress:
                 type: array
+                maxItems: 16384
                 items: *ingress-2
+                x-kubernetes-validations:
+                - message: http is allowed only in ingress rules
+                  rule: "!self.exists(r, has(r.http))"
+                - message: domains needs the action Allow
+                  rule: "!self.exists(r, r.action != 'Allow' && has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for outgoing connections.
               doNotTrack: {type: boolean, description: Whether the policy applies to host endpoints before connection tracking.}
               preDNAT: {type: boolean, description: Whether the policy applies to host endpoints before destination NAT.}
@@ -733,6 +758,11 @@ spec:
                 type: array
                 items: {type: string}
                 description: Accepted for compatibility, and has no effect.
+            x-kubernetes-validations:
+            - message: only global policies can have namespaceSelector, doNotTrack, preDNAT or applyOnForward
+              rule: "(!has(self.namespaceSelector) || self.namespaceSelector == '') && !(has(self.doNotTrack) && self.doNotTrack) && !(has(self.preDNAT) && self.preDNAT) && !(has(self.applyOnForward) && self.applyOnForward)"
+            - message: only staged policies have stagedAction
+              rule: "!has(self.stagedAction) || self.stagedAction == 'Set'"
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
 ---
@@ -766,9 +796,9 @@ spec:
             properties:
               tier: {type: string, description: The tier of the policy.}
               order: {type: number, description: The position in the order of evaluation. The lowest comes first.}
-              selector: {type: string, description: Selects by labels.}
-              serviceAccountSelector: {type: string, description: Selects pods by the labels of their service account.}
-              namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+              selector: {type: string, pattern: &selector '^([ \t]*|[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*((&&|\|\|)[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*)*)$', description: Selects by labels.}
+              serviceAccountSelector: {type: string, pattern: *selector, description: Selects pods by the labels of their service account.}
+              namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
               types:
                 type: array
                 items:
@@ -777,9 +807,24 @@ spec:
                 description: The directions that the policy applies to.
               ingress:
                 type: array
+                maxItems: 16384
                 items: &ingress-2
                   type: object
                   required: [action]
+                  # Without a protocol, a rule can have only named ports.
+                  anyOf:
+                  - required: [protocol]
+                  - properties:
+                      source: &named-ports
+                        properties:
+                          ports: {items: {pattern: '[^0-9:]', minimum: 65536}}
+                          notPorts: {maxItems: 0}
+                      destination: *named-ports
+                  x-kubernetes-validations:
+                  - message: icmp and notICMP need a protocol
+                    rule: "has(self.protocol) || !has(self.icmp) && !has(self.notICMP)"
+                  - message: http needs the action Allow
+                    rule: "!has(self.http) || self.action == 'Allow'"
                   properties:
                     action:
                       type: string
@@ -789,48 +834,49 @@ spec:
                       type: integer
                       enum: [4, 6]
                       description: Matches only IP version 4 or 6.
-                    protocol: {x-kubernetes-int-or-string: true, description: The IP protocol.}
-                    notProtocol: {x-kubernetes-int-or-string: true, description: Excludes an IP protocol.}
+                    protocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: The IP protocol.}
+                    notProtocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: Excludes an IP protocol.}
                     icmp:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Matches ICMP messages.
                     notICMP:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Excludes ICMP messages.
                     source:
                       type: object
                       properties: &source-fields-1
                         nets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses.
                         notNets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses that are excluded.
-                        selector: {type: string, description: Selects by labels.}
-                        notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        selector: {type: string, pattern: *selector, description: Selects by labels.}
+                        notSelector: {type: string, pattern: *selector, description: Excludes endpoints by their labels.}
                         domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
-                        namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+                        namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
                         services:
                           type: object
+                          required: [name]
                           properties:
                             name: {type: string, description: The name.}
                             namespace: {type: string, description: The namespace of the Service.}
                           description: Matches the endpoints of a Service.
                         ports:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: The ports.
                         notPorts:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: Ports that are excluded.
                         serviceAccounts:
                           type: object
@@ -839,7 +885,7 @@ spec:
                               type: array
                               items: {type: string}
                               description: Names of service accounts.
-                            selector: {type: string, description: Selects by labels.}
+                            selector: {type: string, pattern: *selector, description: Selects by labels.}
                           description: Matches pods by their service account.
                       description: Conditions on the client.
                     destination:
@@ -870,10 +916,19 @@ spec:
                           additionalProperties: {type: string}
                           description: Arbitrary key-value pairs.
                       description: Notes about the rule.
+                x-kubernetes-validations:
+                - message: domains is allowed only in egress rules
+                  rule: "!self.exists(r, has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for incoming connections.
               egress:
                 type: array
+                maxItems: 16384
                 items: *ingress-2
+                x-kubernetes-validations:
+                - message: http is allowed only in ingress rules
+                  rule: "!self.exists(r, has(r.http))"
+                - message: domains needs the action Allow
+                  rule: "!self.exists(r, r.action != 'Allow' && has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for outgoing connections.
               doNotTrack: {type: boolean, description: Whether the policy applies to host endpoints before connection tracking.}
               preDNAT: {type: boolean, description: Whether the policy applies to host endpoints before destination NAT.}
@@ -886,6 +941,15 @@ spec:
                 type: array
                 items: {type: string}
                 description: Accepted for compatibility, and has no effect.
+            x-kubernetes-validations:
+            - message: set either doNotTrack or preDNAT
+              rule: "!(has(self.doNotTrack) && self.doNotTrack) || !(has(self.preDNAT) && self.preDNAT)"
+            - message: doNotTrack and preDNAT need applyOnForward
+              rule: "(has(self.applyOnForward) && self.applyOnForward) || !(has(self.doNotTrack) && self.doNotTrack) && !(has(self.preDNAT) && self.preDNAT)"
+            - message: preDNAT applies only to ingress
+              rule: "!(has(self.preDNAT) && self.preDNAT) || (has(self.types) && size(self.types) > 0 ? !('Egress' in self.types) : !has(self.egress) || size(self.egress) == 0)"
+            - message: only staged policies have stagedAction
+              rule: "!has(self.stagedAction) || self.stagedAction == 'Set'"
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
 ---
@@ -919,9 +983,9 @@ spec:
             properties:
               tier: {type: string, description: The tier of the policy.}
               order: {type: number, description: The position in the order of evaluation. The lowest comes first.}
-              selector: {type: string, description: Selects by labels.}
-              serviceAccountSelector: {type: string, description: Selects pods by the labels of their service account.}
-              namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+              selector: {type: string, pattern: &selector '^([ \t]*|[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*((&&|\|\|)[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*)*)$', description: Selects by labels.}
+              serviceAccountSelector: {type: string, pattern: *selector, description: Selects pods by the labels of their service account.}
+              namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
               types:
                 type: array
                 items:
@@ -930,9 +994,24 @@ spec:
                 description: The directions that the policy applies to.
               ingress:
                 type: array
+                maxItems: 16384
                 items: &ingress-2
                   type: object
                   required: [action]
+                  # Without a protocol, a rule can have only named ports.
+                  anyOf:
+                  - required: [protocol]
+                  - properties:
+                      source: &named-ports
+                        properties:
+                          ports: {items: {pattern: '[^0-9:]', minimum: 65536}}
+                          notPorts: {maxItems: 0}
+                      destination: *named-ports
+                  x-kubernetes-validations:
+                  - message: icmp and notICMP need a protocol
+                    rule: "has(self.protocol) || !has(self.icmp) && !has(self.notICMP)"
+                  - message: http needs the action Allow
+                    rule: "!has(self.http) || self.action == 'Allow'"
                   properties:
                     action:
                       type: string
@@ -942,48 +1021,49 @@ spec:
                       type: integer
                       enum: [4, 6]
                       description: Matches only IP version 4 or 6.
-                    protocol: {x-kubernetes-int-or-string: true, description: The IP protocol.}
-                    notProtocol: {x-kubernetes-int-or-string: true, description: Excludes an IP protocol.}
+                    protocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: The IP protocol.}
+                    notProtocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: Excludes an IP protocol.}
                     icmp:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Matches ICMP messages.
                     notICMP:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Excludes ICMP messages.
                     source:
                       type: object
                       properties: &source-fields-1
                         nets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses.
                         notNets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses that are excluded.
-                        selector: {type: string, description: Selects by labels.}
-                        notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        selector: {type: string, pattern: *selector, description: Selects by labels.}
+                        notSelector: {type: string, pattern: *selector, description: Excludes endpoints by their labels.}
                         domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
-                        namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+                        namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
                         services:
                           type: object
+                          required: [name]
                           properties:
                             name: {type: string, description: The name.}
                             namespace: {type: string, description: The namespace of the Service.}
                           description: Matches the endpoints of a Service.
                         ports:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: The ports.
                         notPorts:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: Ports that are excluded.
                         serviceAccounts:
                           type: object
@@ -992,7 +1072,7 @@ spec:
                               type: array
                               items: {type: string}
                               description: Names of service accounts.
-                            selector: {type: string, description: Selects by labels.}
+                            selector: {type: string, pattern: *selector, description: Selects by labels.}
                           description: Matches pods by their service account.
                       description: Conditions on the client.
                     destination:
@@ -1023,10 +1103,19 @@ spec:
                           additionalProperties: {type: string}
                           description: Arbitrary key-value pairs.
                       description: Notes about the rule.
+                x-kubernetes-validations:
+                - message: domains is allowed only in egress rules
+                  rule: "!self.exists(r, has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for incoming connections.
               egress:
                 type: array
+                maxItems: 16384
                 items: *ingress-2
+                x-kubernetes-validations:
+                - message: http is allowed only in ingress rules
+                  rule: "!self.exists(r, has(r.http))"
+                - message: domains needs the action Allow
+                  rule: "!self.exists(r, r.action != 'Allow' && has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for outgoing connections.
               doNotTrack: {type: boolean, description: Whether the policy applies to host endpoints before connection tracking.}
               preDNAT: {type: boolean, description: Whether the policy applies to host endpoints before destination NAT.}
@@ -1039,6 +1128,9 @@ spec:
                 type: array
                 items: {type: string}
                 description: Accepted for compatibility, and has no effect.
+            x-kubernetes-validations:
+            - message: only global policies can have namespaceSelector, doNotTrack, preDNAT or applyOnForward
+              rule: "(!has(self.namespaceSelector) || self.namespaceSelector == '') && !(has(self.doNotTrack) && self.doNotTrack) && !(has(self.preDNAT) && self.preDNAT) && !(has(self.applyOnForward) && self.applyOnForward)"
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
 ---
@@ -1072,9 +1164,9 @@ spec:
             properties:
               tier: {type: string, description: The tier of the policy.}
               order: {type: number, description: The position in the order of evaluation. The lowest comes first.}
-              selector: {type: string, description: Selects by labels.}
-              serviceAccountSelector: {type: string, description: Selects pods by the labels of their service account.}
-              namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+              selector: {type: string, pattern: &selector '^([ \t]*|[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*((&&|\|\|)[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*)*)$', description: Selects by labels.}
+              serviceAccountSelector: {type: string, pattern: *selector, description: Selects pods by the labels of their service account.}
+              namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
               types:
                 type: array
                 items:
@@ -1083,9 +1175,24 @@ spec:
                 description: The directions that the policy applies to.
               ingress:
                 type: array
+                maxItems: 16384
                 items: &ingress-2
                   type: object
                   required: [action]
+                  # Without a protocol, a rule can have only named ports.
+                  anyOf:
+                  - required: [protocol]
+                  - properties:
+                      source: &named-ports
+                        properties:
+                          ports: {items: {pattern: '[^0-9:]', minimum: 65536}}
+                          notPorts: {maxItems: 0}
+                      destination: *named-ports
+                  x-kubernetes-validations:
+                  - message: icmp and notICMP need a protocol
+                    rule: "has(self.protocol) || !has(self.icmp) && !has(self.notICMP)"
+                  - message: http needs the action Allow
+                    rule: "!has(self.http) || self.action == 'Allow'"
                   properties:
                     action:
                       type: string
@@ -1095,48 +1202,49 @@ spec:
                       type: integer
                       enum: [4, 6]
                       description: Matches only IP version 4 or 6.
-                    protocol: {x-kubernetes-int-or-string: true, description: The IP protocol.}
-                    notProtocol: {x-kubernetes-int-or-string: true, description: Excludes an IP protocol.}
+                    protocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: The IP protocol.}
+                    notProtocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: Excludes an IP protocol.}
                     icmp:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Matches ICMP messages.
                     notICMP:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Excludes ICMP messages.
                     source:
                       type: object
                       properties: &source-fields-1
                         nets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses.
                         notNets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses that are excluded.
-                        selector: {type: string, description: Selects by labels.}
-                        notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        selector: {type: string, pattern: *selector, description: Selects by labels.}
+                        notSelector: {type: string, pattern: *selector, description: Excludes endpoints by their labels.}
                         domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
-                        namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+                        namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
                         services:
                           type: object
+                          required: [name]
                           properties:
                             name: {type: string, description: The name.}
                             namespace: {type: string, description: The namespace of the Service.}
                           description: Matches the endpoints of a Service.
                         ports:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: The ports.
                         notPorts:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: Ports that are excluded.
                         serviceAccounts:
                           type: object
@@ -1145,7 +1253,7 @@ spec:
                               type: array
                               items: {type: string}
                               description: Names of service accounts.
-                            selector: {type: string, description: Selects by labels.}
+                            selector: {type: string, pattern: *selector, description: Selects by labels.}
                           description: Matches pods by their service account.
                       description: Conditions on the client.
                     destination:
@@ -1176,10 +1284,19 @@ spec:
                           additionalProperties: {type: string}
                           description: Arbitrary key-value pairs.
                       description: Notes about the rule.
+                x-kubernetes-validations:
+                - message: domains is allowed only in egress rules
+                  rule: "!self.exists(r, has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for incoming connections.
               egress:
                 type: array
+                maxItems: 16384
                 items: *ingress-2
+                x-kubernetes-validations:
+                - message: http is allowed only in ingress rules
+                  rule: "!self.exists(r, has(r.http))"
+                - message: domains needs the action Allow
+                  rule: "!self.exists(r, r.action != 'Allow' && has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for outgoing connections.
               doNotTrack: {type: boolean, description: Whether the policy applies to host endpoints before connection tracking.}
               preDNAT: {type: boolean, description: Whether the policy applies to host endpoints before destination NAT.}
@@ -1192,6 +1309,13 @@ spec:
                 type: array
                 items: {type: string}
                 description: Accepted for compatibility, and has no effect.
+            x-kubernetes-validations:
+            - message: set either doNotTrack or preDNAT
+              rule: "!(has(self.doNotTrack) && self.doNotTrack) || !(has(self.preDNAT) && self.preDNAT)"
+            - message: doNotTrack and preDNAT need applyOnForward
+              rule: "(has(self.applyOnForward) && self.applyOnForward) || !(has(self.doNotTrack) && self.doNotTrack) && !(has(self.preDNAT) && self.preDNAT)"
+            - message: preDNAT applies only to ingress
+              rule: "!(has(self.preDNAT) && self.preDNAT) || (has(self.types) && size(self.types) > 0 ? !('Egress' in self.types) : !has(self.egress) || size(self.egress) == 0)"
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
 ---
@@ -1238,7 +1362,7 @@ spec:
                       required: [key, operator]
                       properties:
                         key: {type: string, description: The label.}
-                        operator: {type: string, description: 'In, NotIn, Exists or DoesNotExist.'}
+                        operator: {type: string, enum: [In, NotIn, Exists, DoesNotExist], description: The comparison.}
                         values:
                           type: array
                           items: {type: string}
@@ -1360,7 +1484,7 @@ spec:
             properties:
               nets:
                 type: array
-                items: {type: string}
+                items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                 description: Ranges of addresses.
               allowedEgressDomains: {type: array, items: {type: string}, description: DNS names for egress rules that allow.}
             description: The settings of the object.
@@ -1393,7 +1517,7 @@ spec:
             properties:
               nets:
                 type: array
-                items: {type: string}
+                items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                 description: Ranges of addresses.
               allowedEgressDomains: {type: array, items: {type: string}, description: DNS names for egress rules that allow.}
             description: The settings of the object.
@@ -1431,7 +1555,7 @@ spec:
               interfaceName: {type: string, description: 'The name of the interface, or * for all.'}
               expectedIPs:
                 type: array
-                items: {type: string}
+                items: {type: string, anyOf: [{format: ipv4}, {format: ipv6}]}
                 description: The addresses of the interface.
               profiles:
                 type: array
@@ -1478,9 +1602,24 @@ spec:
                 description: Labels that endpoints with this profile get.
               ingress:
                 type: array
+                maxItems: 16384
                 items: &ingress-2
                   type: object
                   required: [action]
+                  # Without a protocol, a rule can have only named ports.
+                  anyOf:
+                  - required: [protocol]
+                  - properties:
+                      source: &named-ports
+                        properties:
+                          ports: {items: {pattern: '[^0-9:]', minimum: 65536}}
+                          notPorts: {maxItems: 0}
+                      destination: *named-ports
+                  x-kubernetes-validations:
+                  - message: icmp and notICMP need a protocol
+                    rule: "has(self.protocol) || !has(self.icmp) && !has(self.notICMP)"
+                  - message: http needs the action Allow
+                    rule: "!has(self.http) || self.action == 'Allow'"
                   properties:
                     action:
                       type: string
@@ -1490,48 +1629,49 @@ spec:
                       type: integer
                       enum: [4, 6]
                       description: Matches only IP version 4 or 6.
-                    protocol: {x-kubernetes-int-or-string: true, description: The IP protocol.}
-                    notProtocol: {x-kubernetes-int-or-string: true, description: Excludes an IP protocol.}
+                    protocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: The IP protocol.}
+                    notProtocol: {x-kubernetes-int-or-string: true, pattern: '^((?i)tcp|udp|sctp|icmp|icmpv6|udplite|[0-9]{1,3})$', minimum: 1, maximum: 255, description: Excludes an IP protocol.}
                     icmp:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Matches ICMP messages.
                     notICMP:
                       type: object
                       properties:
-                        type: {type: integer, description: The ICMP type.}
-                        code: {type: integer, description: The ICMP code.}
+                        type: {type: integer, minimum: 0, maximum: 255, description: The ICMP type.}
+                        code: {type: integer, minimum: 0, maximum: 255, description: The ICMP code.}
                       description: Excludes ICMP messages.
                     source:
                       type: object
                       properties: &source-fields-1
                         nets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses.
                         notNets:
                           type: array
-                          items: {type: string}
+                          items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                           description: Ranges of addresses that are excluded.
-                        selector: {type: string, description: Selects by labels.}
-                        notSelector: {type: string, description: Excludes endpoints by their labels.}
+                        selector: {type: string, pattern: &selector '^([ \t]*|[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*((&&|\|\|)[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*)*)$', description: Selects by labels.}
+                        notSelector: {type: string, pattern: *selector, description: Excludes endpoints by their labels.}
                         domains: {type: array, nullable: true, items: {type: string}, description: DNS names of servers. Only in egress rules that allow.}
-                        namespaceSelector: {type: string, description: Selects namespaces by their labels.}
+                        namespaceSelector: {type: string, pattern: *selector, description: Selects namespaces by their labels.}
                         services:
                           type: object
+                          required: [name]
                           properties:
                             name: {type: string, description: The name.}
                             namespace: {type: string, description: The namespace of the Service.}
                           description: Matches the endpoints of a Service.
                         ports:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: The ports.
                         notPorts:
                           type: array
-                          items: {x-kubernetes-int-or-string: true}
+                          items: {x-kubernetes-int-or-string: true, pattern: '^([0-9]{1,5}:[0-9]{1,5}|[A-Za-z0-9_.][A-Za-z0-9_.-]{0,127})$', minimum: 0, maximum: 65535}
                           description: Ports that are excluded.
                         serviceAccounts:
                           type: object
@@ -1540,7 +1680,7 @@ spec:
                               type: array
                               items: {type: string}
                               description: Names of service accounts.
-                            selector: {type: string, description: Selects by labels.}
+                            selector: {type: string, pattern: *selector, description: Selects by labels.}
                           description: Matches pods by their service account.
                       description: Conditions on the client.
                     destination:
@@ -1571,10 +1711,19 @@ spec:
                           additionalProperties: {type: string}
                           description: Arbitrary key-value pairs.
                       description: Notes about the rule.
+                x-kubernetes-validations:
+                - message: domains is allowed only in egress rules
+                  rule: "!self.exists(r, has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for incoming connections.
               egress:
                 type: array
+                maxItems: 16384
                 items: *ingress-2
+                x-kubernetes-validations:
+                - message: http is allowed only in ingress rules
+                  rule: "!self.exists(r, has(r.http))"
+                - message: domains needs the action Allow
+                  rule: "!self.exists(r, r.action != 'Allow' && has(r.destination) && has(r.destination.domains) && size(r.destination.domains) > 0)"
                 description: Rules for outgoing connections.
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
@@ -1682,7 +1831,7 @@ spec:
                           required: [key, operator]
                           properties:
                             key: {type: string, description: The label.}
-                            operator: {type: string, description: 'In, NotIn, Exists or DoesNotExist.'}
+                            operator: {type: string, enum: [In, NotIn, Exists, DoesNotExist], description: The comparison.}
                             values:
                               type: array
                               items: {type: string}
@@ -1778,7 +1927,7 @@ spec:
                           pods: *pods-3
                           networks:
                             type: array
-                            items: {type: string}
+                            items: {type: string, anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]}
                             description: Ranges of addresses.
                           nodes: {type: object, x-kubernetes-preserve-unknown-fields: true, description: Selects nodes by their labels.}
                           domainNames:

@@ -421,7 +421,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job cannot be changed, so other settings need another name.
-  name: tartan-installer-74409a13
+  name: tartan-installer-094a8d25
   namespace: tartan-system
   annotations:
     argocd.argoproj.io/hook: Sync
@@ -481,6 +481,130 @@ spec:
       # The container only checks that the file exists, and cannot read it.
       - name: secret-encryption
         secret: {secretName: encryption, defaultMode: 0400, optional: true}
+---
+# Limits each agent to the objects of its own node, which its token names.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: tartan-agents
+spec:
+  failurePolicy: Fail
+  # The defaults are spelled out. The API server treats this field as one value, so a server-side apply would otherwise conflict.
+  matchConstraints:
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
+    resourceRules:
+    - apiGroups: [tartan.dev]
+      apiVersions: ["*"]
+      operations: [CREATE, UPDATE, DELETE]
+      resources: [nodestates, nodestates/status, nodeendpoints, addressblocks]
+      scope: "*"
+    - apiGroups: [tartan.dev]
+      apiVersions: ["*"]
+      operations: [CREATE]
+      resources: [clusternetworks]
+      scope: "*"
+    - apiGroups: [tartan.dev]
+      apiVersions: ["*"]
+      operations: [UPDATE]
+      resources: [clusternetworks/status]
+      scope: "*"
+    - apiGroups: [""]
+      apiVersions: [v1]
+      operations: [UPDATE]
+      resources: [nodes/status]
+      scope: "*"
+    - apiGroups: [crd.projectcalico.org]
+      apiVersions: ["*"]
+      operations: [CREATE, UPDATE, DELETE]
+      resources: [ipamblocks, blockaffinities]
+      scope: "*"
+    - apiGroups: [coordination.k8s.io]
+      apiVersions: [v1]
+      operations: [CREATE, UPDATE, DELETE]
+      resources: [leases]
+      scope: "*"
+  matchConditions:
+  - name: agents
+    expression: request.userInfo.username == 'system:serviceaccount:tartan-system:tartan'
+  variables:
+  - name: node
+    expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([''])[0]
+  - name: resource
+    expression: request.resource.resource
+  # The object before and after the request.
+  - name: versions
+    expression: "[dyn(oldObject), dyn(object)].filter(it, it != null)"
+  - name: new
+    expression: dyn(object)
+  # For each version of a ClusterNetwork, its condition LastAccepted, if it has one.
+  - name: accepted
+    expression: variables.versions.map(it, it.?status.?conditions.orValue([]).filter(c, c.type == 'LastAccepted'))
+  validations:
+  - expression: >-
+      !(variables.resource in ['nodes', 'nodestates', 'nodeendpoints']) ||
+      variables.versions.all(it, it.metadata.name == variables.node)
+    message: an agent may change only the objects of its own node
+    reason: Forbidden
+  - expression: >-
+      variables.resource != 'nodestates' || object == null ||
+      variables.new.?spec.?node.?name.orValue(variables.node) == variables.node
+    message: an agent may publish only its own node's name
+    reason: Forbidden
+  - expression: >-
+      variables.resource != 'addressblocks' || variables.versions.all(it, it.spec.nodeName == variables.node)
+    message: an agent may change only the AddressBlocks of its own node
+    reason: Forbidden
+  - expression: >-
+      (variables.resource != 'blockaffinities' || variables.versions.all(it, it.spec.node == variables.node)) &&
+      (variables.resource != 'ipamblocks' || variables.versions.all(it, it.spec.affinity == 'host:' + variables.node))
+    message: an agent may change Calico's blocks only for its own node
+    reason: Forbidden
+  - expression: >-
+      variables.resource != 'leases' || variables.versions.all(it, it.metadata.name == 'tartan-load-balancer' ||
+      it.metadata.?ownerReferences.orValue([]).exists(owner, owner.name == variables.node))
+    message: an agent may change only the Leases of its own node
+    reason: Forbidden
+  # Otherwise a node's keys would stay trusted after its Node is deleted.
+  - expression: >-
+      !(variables.resource in ['nodestates', 'nodeendpoints', 'addressblocks']) || object == null ||
+      !has(variables.new.metadata.finalizers) && has(variables.new.metadata.ownerReferences) &&
+      variables.new.metadata.ownerReferences.all(it, it.apiVersion == 'v1' && it.kind == 'Node' && it.name == variables.node)
+    message: an agent may write only objects that are deleted together with its Node
+    reason: Forbidden
+  - expression: variables.resource != 'clusternetworks' || oldObject != null || variables.new.metadata.name == 'default'
+    message: an agent may create only the ClusterNetwork default
+    reason: Forbidden
+  # A starting agent trusts the record of an earlier generation, and checks that of the current one against the spec.
+  - expression: >-
+      variables.resource != 'clusternetworks' || oldObject == null ||
+      variables.accepted[1].all(it, it.observedGeneration <= variables.new.metadata.generation) &&
+      variables.accepted[0].all(old, variables.accepted[1].exists(it,
+        it.observedGeneration == variables.new.metadata.generation || it.observedGeneration > old.observedGeneration ||
+        it.observedGeneration == old.observedGeneration && it.message == old.message))
+    message: an agent may not go back to an earlier version of the ClusterNetwork
+    reason: Forbidden
+  # A request to a Node's status can also change its metadata.
+  - expression: >-
+      variables.resource != 'nodes' || variables.versions.all(a, variables.versions.all(b,
+        a.metadata.all(key, key in ['annotations', 'managedFields', 'resourceVersion'] ||
+          key in b.metadata && a.metadata[key] == b.metadata[key]) &&
+        a.metadata.?annotations.orValue({}).all(key, key.startsWith('flannel.alpha.coreos.com/') ||
+          key.matches('^projectcalico[.]org/(IPv[46](Address|VXLANTunnelAddr)|VXLANTunnelMACAddr(V6)?)$') ||
+          key in b.metadata.?annotations.orValue({}) && a.metadata.annotations[key] == b.metadata.annotations[key]) &&
+        a.status.all(key, key == 'conditions' || key in b.status && a.status[key] == b.status[key]) &&
+        a.status.?conditions.orValue([]).all(it, it.type == 'NetworkUnavailable' || it in b.status.?conditions.orValue([]))))
+    message: an agent may change only the condition NetworkUnavailable and the previous network's annotations of its Node
+    reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: tartan-agents
+spec:
+  policyName: tartan-agents
+  validationActions: [Deny]
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -663,7 +787,7 @@ spec:
                 type: string
                 enum: [bridge, routed]
               policy:
-                description: Whether network policies are enforced.
+                description: Whether network policies are enforced. Without a value, a flannel network starts with the first policy.
                 type: boolean
               egressToNode:
                 description: Whether egress policies also apply to traffic to the pod's own node (policy), or not (allow).
@@ -867,15 +991,15 @@ spec:
             description: The pods, the destinations, the nodes and the addresses.
             type: object
             properties:
-              # The patterns reject kubectl's syntax, app=web, in place of app == 'web'.
+              # The pattern is Calico's selector grammar, except that it cannot match parentheses.
               namespaceSelector:
                 description: Selects the pods' namespaces. The default is all.
                 type: string
-                pattern: "^([^='\"]|([=!]=\\s*)?('[^']*'|\"[^\"]*\"))*$"
+                pattern: &selector '^([ \t]*|[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*((&&|\|\|)[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*)*)$'
               selector:
                 description: Selects the pods. The default is all.
                 type: string
-                pattern: "^([^='\"]|([=!]=\\s*)?('[^']*'|\"[^\"]*\"))*$"
+                pattern: *selector
               destinations:
                 description: The selected address ranges. The default is everything outside the cluster.
                 type: array
@@ -886,7 +1010,7 @@ spec:
               nodeSelector:
                 description: Selects the nodes that may be the gateway. The default is all.
                 type: string
-                pattern: "^([^='\"]|([=!]=\\s*)?('[^']*'|\"[^\"]*\"))*$"
+                pattern: *selector
               addresses:
                 description: The source addresses, at most one in each family. The default is the active node's own.
                 type: array
@@ -1055,3 +1179,29 @@ spec:
               cidr: {type: string, format: cidr, description: The block.}
               node: {type: string, description: The node's stable ID.}
               nodeName: {type: string, description: The node's name.}
+---
+# `kubectl delete -f` of this manifest would delete the CRDs, and with them all ClusterNetworks and EgressGateways. This policy
+# comes last, so it is still in force when kubectl reaches the CRDs.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: tartan-crds
+spec:
+  matchConstraints:
+    resourceRules:
+    - apiGroups: [apiextensions.k8s.io]
+      apiVersions: ["*"]
+      resources: [customresourcedefinitions]
+      resourceNames: [clusternetworks.tartan.dev, egressgateways.tartan.dev]
+      operations: [DELETE]
+  validations:
+  - expression: "false"
+    message: this CRD holds your settings, so it stays; to delete it, first delete the ValidatingAdmissionPolicyBinding tartan-crds
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: tartan-crds
+spec:
+  policyName: tartan-crds
+  validationActions: [Deny]

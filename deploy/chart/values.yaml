@@ -30,7 +30,7 @@ externalIpRanges: ""
 secrets: []
 
 # Whether a ValidatingAdmissionPolicy limits each agent to its own node. It needs Kubernetes 1.30. Without a value, Helm adds it
-# if the server has that version, and `tartan manifest` omits it.
+# if the server has that version, and `tartan manifest` always does.
 admissionPolicy:
 
 # Whether agents may assign the addresses of LoadBalancer Services. The installer also allows it if an IPPool has such addresses.

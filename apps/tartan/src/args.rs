@@ -45,7 +45,7 @@ Examples:
   tartan apply -f network.yaml           # write the cluster's configuration
   tartan --lab lab --node n2 endpoints   # query an agent in a lab
 
-Exit codes: 0 success, 1 failure or negative result, 2 invalid usage or input, 3 the agent or the store is unreachable, or a node did not confirm."
+Exit codes: 0 success, 1 failure or negative result, 2 invalid usage or input, 3 the agent or the store is unreachable, a node did not confirm, or a check is incomplete."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]

@@ -183,7 +183,7 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
         }
         Verb::PreviousNetwork { step } => previous_network::run(&step)?,
         Verb::Manifest(args) => kubernetes::print_manifest(shared.output, &args)?,
-        Verb::Import { verb } => import::run(shared.output, &verb)?,
+        Verb::Import { verb } => import::run(&shared, &verb)?,
         Verb::Node { verb: NodeVerb::Label { name, changes } } => {
             let labelled = node::label(&agent(&shared)?, name, &changes)?;
             shared.show(&labelled, || labelled.text())?;
@@ -264,11 +264,7 @@ fn policies(shared: &Shared, verb: PolicyVerb) -> Result<ExitCode> {
             shared.show(&findings, || table::render(&findings))?;
             Ok(exit_code(findings.is_empty()))
         }
-        PolicyVerb::Test { expected, objects } => {
-            let differences = policy::test(agent, &expected, &objects)?;
-            shared.show(&differences, || table::render(&differences))?;
-            Ok(exit_code(differences.is_empty()))
-        }
+        PolicyVerb::Test { expected, objects } => policy::test::run(shared, &expected, &objects),
         PolicyVerb::Graph(args) => {
             let focus = args.focus()?;
             let edges = policy::edges(agent, &args.objects, focus.as_ref())?;

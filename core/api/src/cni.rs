@@ -14,7 +14,7 @@ pub use crate::prev::{Dns, ListedInterface, PrevError, PrevResult};
 pub use crate::request::{Add, Added, AddedIp, AddedRoute, Check, Del, Gc, Interface};
 
 /// Maximum number of labels on a container.
-pub const MAX_LABELS: usize = 64;
+pub const MAX_LABELS: usize = tartan_objects::label::MAX_LABELS;
 /// Maximum length of a label key in bytes. As in Kubernetes, this allows a 253-byte prefix, a slash and a 63-byte name.
 pub const MAX_LABEL_KEY: usize = 317;
 /// Maximum length of a label value in bytes.

@@ -93,10 +93,18 @@ pub fn valid_names<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<Name> {
     names
 }
 
-/// Returns the labels that are valid in policy selectors, limited to the first [`MAX_LABELS`] in key order.
-pub fn valid_labels(labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let is_selectable = |(key, value): &(String, String)| check_label(key, value).is_ok();
-    labels.into_iter().filter(is_selectable).take(MAX_LABELS).collect()
+/// The error for a container with more labels than policies can see.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[error("it has {0} labels, and at most {MAX_LABELS} are allowed; remove some")]
+pub struct TooManyLabels(usize);
+
+/// Returns the labels that are valid in policy selectors.
+///
+/// # Errors
+/// Fails if there are more than [`MAX_LABELS`], because a policy could miss the container without one of them.
+pub fn valid_labels(mut labels: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, TooManyLabels> {
+    labels.retain(|key, value| check_label(key, value).is_ok());
+    if labels.len() > MAX_LABELS { Err(TooManyLabels(labels.len())) } else { Ok(labels) }
 }
 
 /// The options of a container's interface.
@@ -189,13 +197,14 @@ mod tests {
     }
 
     #[test]
-    fn invalid_and_excess_labels_are_dropped() {
+    fn invalid_labels_are_dropped_and_too_many_are_refused() {
         let labels = [("app", "web"), ("org.opencontainers.image.title", "a web server"), ("a b", "c")];
         let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        let valid = valid_labels(labels.into());
+        let valid = valid_labels(labels.into()).unwrap();
         assert_eq!(valid.into_iter().collect::<Vec<_>>(), [("app".to_owned(), "web".to_owned())]);
-        let many = (0..2 * MAX_LABELS).map(|number| (format!("l{number}"), String::new()));
-        assert_eq!(valid_labels(many.collect()).len(), MAX_LABELS);
+        let many = |count| (0..count).map(|number| (format!("l{number}"), String::new())).collect();
+        assert_eq!(valid_labels(many(256)).map(|labels| labels.len()), Ok(256));
+        assert_eq!(valid_labels(many(257)), Err(TooManyLabels(257)));
     }
 
     fn option_labels<'a>(

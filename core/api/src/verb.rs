@@ -451,6 +451,9 @@ pub struct Plan {
     /// The number of groups of pods and addresses that were not compared, because there are too many.
     #[serde(default)]
     pub left_out: u64,
+    /// Further effects that the change may have, and that were not compared.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_compared: Vec<String>,
     /// The network settings that would change, such as `network default: mtu 1450 -> 1300`.
     #[serde(default)]
     pub changes: Vec<String>,
@@ -460,7 +463,7 @@ pub struct Plan {
     /// The objects that are new or differ from the stored ones, each as `KIND NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub objects: Vec<String>,
-    /// Risks while the nodes receive the change, and effects that were not compared.
+    /// Risks while the nodes receive the change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

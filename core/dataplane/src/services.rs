@@ -87,6 +87,8 @@ pub struct Options {
 pub struct Addresses {
     pub pod_ranges: Vec<Cidr>,
     pub local_pods: Vec<IpAddr>,
+    /// Pairs each local pod that has no route to the node's addresses with the address from which it reaches itself.
+    pub hairpin_sources: Vec<(IpAddr, IpAddr)>,
     /// The ranges of cluster addresses. Packets to unused addresses in them are dropped.
     pub service_ranges: Vec<Cidr>,
     /// The ranges in which the node's own addresses have node ports.
@@ -169,7 +171,8 @@ impl Addresses {
             .flat_map(|(set, all)| all.iter().map(move |range| set.element(TABLE, (*range, *range))));
         let pods = self.local_pods.iter().map(|pod| sets::LOCAL_PODS.element(TABLE, (*pod, *pod)));
         let nodes = self.remote_nodes.iter().map(|node| sets::REMOTE_NODES.element(TABLE, (*node,)));
-        ranges.chain(pods).chain(nodes).collect()
+        let hairpins = self.hairpin_sources.iter().map(|pair| sets::HAIRPIN_SOURCES.element(TABLE, *pair));
+        ranges.chain(pods).chain(nodes).chain(hairpins).collect()
     }
 }
 

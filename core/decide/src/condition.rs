@@ -169,7 +169,7 @@ pub enum Condition {
     )]
     GatewaysIgnored { nodes: Names },
     /// Policies exist, but no network enables policy enforcement.
-    #[error("{count} {} enforced: no network has `policy: true`; set it in a ClusterNetwork", if *count == 1 { "policy is not" } else { "policies are not" })]
+    #[error("{count} {} enforced, because every network has `policy: false`", if *count == 1 { "policy is not" } else { "policies are not" })]
     IdlePolicies { count: usize },
     /// Calico objects that apply only to BGP networks exist, but no network uses BGP.
     #[error(

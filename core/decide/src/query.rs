@@ -3,7 +3,8 @@
 mod announcements;
 pub(crate) mod check;
 pub(crate) mod denials;
-pub(crate) mod evaluation;
+pub(crate) mod enforcement;
+mod evaluation;
 pub(crate) mod explain;
 pub(crate) mod fast_path;
 pub(crate) mod flows;
@@ -58,6 +59,7 @@ pub use crate::services::reach::{has_services, is_only_proxy};
 pub use announcements::{LinkAddress, link_addresses, unannounced_addresses};
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
+pub use enforcement::enforcement_obstacle;
 pub use explain::service::{ServiceTargets, service_targets};
 pub use explain::{explain, explain_service, looked_up, service_named};
 pub use fast_path::{NoFastPath, fast_path, pod_link, tracks_connections};
@@ -66,8 +68,7 @@ pub use flows::{
     evaluate_connections, evaluate_with_stand_ins, logged_ranges, node_and_name_at, published_ports,
 };
 pub use forecast::{
-    allowed_connections, ending_connections, is_group_address, lint_policies, skipped_groups,
-    unmatched_selectors,
+    allowed_connections, ending_connections, is_group_address, lint_policies, unmatched_selectors,
 };
 pub use forwarding::direct_uplink;
 pub use gateways::{

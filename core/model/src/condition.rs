@@ -63,7 +63,7 @@ codes! {
         BridgeFilterMissing, ChangeHeld, CniConfigMissing, CniPluginMissing, ExtraAddressesBlocked,
         ForeignCniConfig, ForeignRuleBlocksPods, HostInterfaceUnknown, HostPortTaken, IpPoolsOverlap,
         MixedAttachments, NetworkGone, NodeKeyShared, NodeKeyUnusable, ObjectNotAccepted, PasswordFileUnusable,
-        PodInterfaceIncomplete, PodsOutsideSegment, PoliciesNotEnforced, PolicyTooLarge,
+        PodInterfaceIncomplete, PodsOutsideSegment, PolicyNotUnderstood, PolicyTooLarge,
         ReservedBlockHeldElsewhere, RuntimeWithoutNetwork, SleeveNotRunning, StoreLostEntries,
         UnderlayMtuTooSmall,
     }
@@ -88,7 +88,7 @@ codes! {
         ManifestNotApplied, ManifestOmitsSettings, MeshMismatch, MeshVersion, MtuLowered, NamesBlocked,
         NamesNotServed, NamespacesWithoutIpPool, NobodyAsks, NodesLackKinds,
         ObjectInvalid, ObjectOverwritten, ObjectsRemoved, OtherDefaultRoute, PasswordExposed,
-        PodsOutsideClusterCidr, PodsOutsidePools, PodWithoutInterface, PolicyRuleNotUnderstood,
+        PodsOutsideClusterCidr, PodsOutsidePools, PodWithoutInterface, PoliciesNotEnforced, PolicyRuleNotUnderstood,
         PoolOutsidePodCidrs, PoolOverlapsRoute, ProfileMissing, ProxyDoesNotAsk, PublishedPortInUse,
         KubeProxyRulesLeft, KubeProxyRunning, LoadBalancerAnsweredTwice, LoadBalancerAtRisk, LoadBalancerNotAnswered,
         ServiceHostSetupFailed, ServiceNotServed,

@@ -46,6 +46,9 @@ pub struct HealthSummary {
     /// True if Tartan implements Services on this Kubernetes node, and kube-proxy does not run there.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_only_proxy: bool,
+    /// True if the kernel module `br_netfilter` is not loaded, without which policies cannot be enforced for bridged pods.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_bridge_filter: bool,
     /// True if `conditions` omits those that only degrade the node, because the store keeps them separately.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_degradations: bool,

@@ -32,7 +32,7 @@ pub use condition::{Code, Severity};
 pub use container::{Container, MAX_EXTRA_ADDRESSES, MAX_NAMES, NAME_SERVERS, OtherNetworks, Runtime};
 pub use domain::{DomainError, DomainName, DomainPattern, NameMatch, NameSet};
 pub use encryption::{Authentication, Encryption};
-pub use generation::{KNOWN_KINDS, OLDEST_PEER};
+pub use generation::{KNOWN_KINDS, OLDEST_PEER, POLICY_ON_DEMAND};
 pub use health::{CutTraffic, HealthState, HealthSummary, NodeCondition};
 pub use host_port::{HostPort, MAX_HOST_PORTS, Protocol};
 pub use loans::{AddressLoans, LoanPurpose, LoanRequest};

@@ -34,8 +34,8 @@ pub use configuration::{
     NamedCommunity, PrefixAdvertisement, ServiceRange,
 };
 pub use felix::{
-    FailsafePort, FelixConfiguration, FelixConfigurationKind, FelixSpec, KubeControllersConfiguration,
-    KubeControllersConfigurationKind, KubeControllersSpec,
+    DEFAULT_INBOUND, DEFAULT_OUTBOUND, FailsafePort, FelixConfiguration, FelixConfigurationKind, FelixSpec,
+    KubeControllersConfiguration, KubeControllersConfigurationKind, KubeControllersSpec,
 };
 pub use felix_settings::is_felix_default;
 pub use filter::{

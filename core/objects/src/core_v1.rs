@@ -70,6 +70,8 @@ pub struct Pod {
 pub struct PodStatus {
     /// The pod's addresses. Empty for a terminated pod, because another pod may have them by now.
     pub addresses: Vec<IpAddr>,
+    /// True if the Pod is a workload's template, and so stands for any number of replicas.
+    pub is_template: bool,
 }
 
 impl From<Value> for PodStatus {
@@ -81,7 +83,7 @@ impl From<Value> for PodStatus {
             texts.filter_map(|text| text.as_str()?.parse().ok()).filter(|_| !has_ended).collect();
         addresses.sort_by_key(IpAddr::is_ipv6);
         addresses.dedup_by_key(|address| address.is_ipv6());
-        PodStatus { addresses }
+        PodStatus { addresses, is_template: false }
     }
 }
 

@@ -83,6 +83,15 @@ struct Spec {
     encryption: Option<Encryption>,
     #[serde(skip_serializing_if = "Option::is_none")]
     authentication: Option<Authentication>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    policy: Option<bool>,
+}
+
+impl Written {
+    /// Makes the network ignore policies, as flannel does.
+    pub fn ignore_policies(&mut self) {
+        self.spec.policy = Some(false);
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -167,6 +176,7 @@ pub fn import(text: &str, name: &NetworkName) -> Result<Imported, FlannelError> 
         masquerade: true,
         mtu: backend.mtu.map_or(MtuChoice::Auto, MtuChoice::Bytes),
         encryption: backend.encryption,
+        policy: None,
     };
     let metadata = Metadata { name: name.clone() };
     Ok(Imported {

@@ -1,4 +1,4 @@
-//! The metadata fields of Kubernetes objects that Tartan uses. All other fields are ignored.
+//! The metadata fields of Kubernetes objects that Tartan uses. The command line checks the other fields of files.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -91,6 +91,9 @@ pub struct Annotations {
     pub load_balancer_ipv4_pools: Option<String>,
     #[serde(rename = "projectcalico.org/ipv6pools", default, skip_serializing_if = "Option::is_none")]
     pub load_balancer_ipv6_pools: Option<String>,
+    /// The older form of a Service's `loadBalancerSourceRanges`. Parsing a Service moves it there.
+    #[serde(rename = "service.beta.kubernetes.io/load-balancer-source-ranges", default, skip_serializing)]
+    pub source_ranges: Option<Box<str>>,
     /// MetalLB's annotations of a Service, under its current and its former prefix.
     #[serde(rename = "metallb.io/loadBalancerIPs", default, skip_serializing_if = "Option::is_none")]
     pub metallb_addresses: Option<Box<str>>,

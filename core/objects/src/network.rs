@@ -130,7 +130,7 @@ pub struct Spec {
     /// The pods' MTU in bytes, or `auto`: the uplink's MTU minus the encapsulation overhead. Default: `auto`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<MtuChoice>,
-    /// Whether network policies are enforced. Default: `flannel`: `false`, else `true`.
+    /// Whether network policies are enforced. Default: `true`; `flannel`: once a policy exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<bool>,
     /// `policy` or `allow`: whether egress policies apply to traffic from pods to their own node
@@ -151,7 +151,7 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wireguard_fallback: Option<bool>,
     /// Whether policies can match HTTP requests and certificates, which pod proxies check with the agent
-    /// (docs/guides/service-mesh.md). Needs `policy: true`. Default: `false`.
+    /// (docs/guides/service-mesh.md). Needs network policy. Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_mesh: Option<bool>,
     /// `auto` or `off`: whether nodes forward established flows through a cache in BPF (docs/guides/fast-path.md).
@@ -371,6 +371,8 @@ pub struct Network {
     pub mtu: MtuChoice,
     /// True if network policies are enforced for the network's pods.
     pub policy: bool,
+    /// True if the agent sets `policy` while any policy exists. Until then, the network's traffic passes no policy table.
+    pub policy_on_demand: bool,
     /// Whether egress policies apply to traffic from pods to their own node.
     pub egress_to_node: EgressToNode,
     /// Whether traffic between nodes is encrypted.
@@ -441,7 +443,7 @@ pub enum NetworkError {
         "spec.mtu: {0} bytes are too few for IPv6, which needs 1280 (RFC 8200); raise it or drop the IPv6 pool"
     )]
     MtuTooSmall(Mtu),
-    #[error("spec.serviceMesh: this network enforces no policies; set policy: true")]
+    #[error("spec.serviceMesh: this needs policy: true")]
     MeshWithoutPolicy,
     #[error(
         "spec.serviceRanges: {0} overlaps a pool, or is not a range of ordinary addresses; choose another range"
@@ -507,7 +509,8 @@ impl ClusterNetwork {
             masquerade: spec.masquerade.unwrap_or(true),
             masquerade_exempt: spec.masquerade_exempt.clone().unwrap_or_default(),
             mtu: spec.mtu.unwrap_or(MtuChoice::Auto),
-            policy: spec.enforces_policies(),
+            policy: spec.policy.unwrap_or(!spec.has_policy_on_demand()),
+            policy_on_demand: spec.has_policy_on_demand(),
             egress_to_node: spec.egress_to_node.unwrap_or(defaults.egress_to_node),
             encryption: spec.encryption.unwrap_or(defaults.encryption),
             authentication: spec.authentication,
@@ -547,12 +550,21 @@ impl Spec {
         self.preset.unwrap_or(Preset::Flannel)
     }
 
+    fn has_policy_on_demand(&self) -> bool {
+        self.policy.is_none() && self.preset() == Preset::Flannel
+    }
+
     fn enforces_policies(&self) -> bool {
-        self.policy.unwrap_or(self.preset().policy())
+        self.policy != Some(false)
     }
 }
 
 impl Network {
+    /// Returns true if a policy that is stored applies to the network's pods.
+    pub fn enforces_policies(&self) -> bool {
+        self.policy || self.policy_on_demand
+    }
+
     /// Returns true if egress policies apply to traffic from a pod to its own node.
     pub fn has_policy_to_node(&self) -> bool {
         self.policy && self.egress_to_node == EgressToNode::Policy

@@ -64,6 +64,13 @@ impl Object {
     }
 }
 
+impl ObjectKind {
+    /// Returns true for the kinds of network policies, whether enforced or staged. A service mesh enforces Istio's policies.
+    pub fn is_network_policy(self) -> bool {
+        self.name().ends_with("NetworkPolicy")
+    }
+}
+
 impl PolicyObject {
     /// Returns the rules of a ClusterNetworkPolicy or of one of its predecessors.
     pub fn cluster_policy(&self) -> Option<&ClusterPolicySpec> {

@@ -6,16 +6,19 @@ use std::net::IpAddr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tartan_model::{Cidr, Family};
 
-use crate::calico::{Checked, NamespacedResource, kind};
+use crate::calico::{Checked, NamespacedResource, Version, kind};
 use crate::core_v1::CoreVersion;
-use crate::label::shorten;
-use crate::meta::nullable;
+use crate::label::{Labels, shorten};
+use crate::meta::{Annotations, nullable};
 use crate::policy::{PolicyError, Ports, Protocol, is_port_name, port_number};
 use crate::written::{NumberOrText, Whole};
 
 kind!(ServiceKind { Service });
 
 pub type Service = NamespacedResource<ServiceKind, ServiceSpec, CoreVersion>;
+
+/// The older form of `loadBalancerSourceRanges`, with commas between the ranges.
+pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 /// The affinity timeout if none is set, and the longest that Kubernetes allows, in seconds.
 const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
@@ -127,7 +130,60 @@ impl<'de> Deserialize<'de> for ServiceSpec {
     }
 }
 
+impl Version<ServiceSpec> for CoreVersion {
+    fn convert(
+        &mut self,
+        spec: &mut ServiceSpec,
+        _: &mut Labels,
+        annotations: &mut Annotations,
+    ) -> Result<(), String> {
+        if let Some(ranges) = annotations.source_ranges.take() {
+            spec.add_annotated_ranges(&ranges);
+        }
+        Ok(())
+    }
+}
+
 impl ServiceSpec {
+    /// Takes the value of [`SOURCE_RANGES_ANNOTATION`]. As in Kubernetes (`GetLoadBalancerSourceRanges`), the field wins.
+    pub fn add_annotated_ranges(&mut self, ranges: &str) {
+        if self.load_balancer_source_ranges.is_empty() && !ranges.trim().is_empty() {
+            self.load_balancer_source_ranges =
+                ranges.split(',').map(|range| range.trim().to_owned()).collect();
+        }
+    }
+
+    /// Returns true if `served` differs only by the values that an API server fills in.
+    pub fn is_served_as(&self, served: &ServiceSpec) -> bool {
+        let mut served = served.clone();
+        for (own, filled, default) in [
+            (&self.kind, &mut served.kind, "ClusterIP"),
+            (&self.ip_family_policy, &mut served.ip_family_policy, "SingleStack"),
+            (&self.internal_traffic_policy, &mut served.internal_traffic_policy, "Cluster"),
+            (&self.external_traffic_policy, &mut served.external_traffic_policy, "Cluster"),
+            (&self.session_affinity, &mut served.session_affinity, "None"),
+        ] {
+            filled.take_if(|value| own.is_none() && value == default);
+        }
+        served
+            .allocate_load_balancer_node_ports
+            .take_if(|is_on| *is_on && self.allocate_load_balancer_node_ports.is_none());
+        served.health_check_node_port.take_if(|_| self.health_check_node_port.is_none());
+        served.session_affinity_config.take_if(|_| self.session_affinity_config.is_none());
+        if self.addresses.is_empty() {
+            served.addresses.clear();
+        }
+        if self.ip_families.is_empty() {
+            served.ip_families.clear();
+        }
+        for (own, filled) in self.ports.iter().zip(&mut served.ports) {
+            if own.node_port == 0 {
+                filled.node_port = 0;
+            }
+        }
+        *self == served
+    }
+
     /// Returns the families that `ipFamilies` lists, the primary one first.
     pub fn families(&self) -> Vec<Family> {
         self.ip_families.iter().map(|name| if name == "IPv6" { Family::Ipv6 } else { Family::Ipv4 }).collect()
@@ -305,17 +361,20 @@ impl From<ServicePort> for WrittenPort {
 
 impl Checked for Service {}
 
+/// The keys that Kubernetes defines for a Service's `spec`, separated by spaces.
+pub const SPEC_KEYS: &str = "allocateLoadBalancerNodePorts clusterIP clusterIPs externalIPs externalName externalTrafficPolicy \
+    healthCheckNodePort internalTrafficPolicy ipFamilies ipFamilyPolicy loadBalancerClass loadBalancerIP loadBalancerSourceRanges \
+    ports publishNotReadyAddresses selector sessionAffinity sessionAffinityConfig topologyKeys trafficDistribution type";
+/// The keys that Kubernetes defines for a Service's port.
+pub const PORT_KEYS: &str = "appProtocol name nodePort port protocol targetPort";
+
 /// Returns the keys below one key of `spec`, or that key itself, that Kubernetes does not define either.
 pub(crate) fn unknown_keys<'a>(key: &'a str, value: &'a serde_json::Value) -> Vec<&'a str> {
-    const OF_SPEC: &str = "allocateLoadBalancerNodePorts clusterIP clusterIPs externalIPs externalName externalTrafficPolicy \
-        healthCheckNodePort internalTrafficPolicy ipFamilies ipFamilyPolicy loadBalancerClass loadBalancerIP loadBalancerSourceRanges \
-        ports publishNotReadyAddresses selector sessionAffinity sessionAffinityConfig topologyKeys trafficDistribution type";
-    const OF_PORT: &str = "appProtocol name nodePort port protocol targetPort";
     let lacks = |known: &str, key: &str| known.split(' ').all(|it| it != key);
     let ports = value.as_array().filter(|_| key == "ports").into_iter().flatten();
     let of_ports =
         ports.filter_map(serde_json::Value::as_object).flat_map(|port| port.keys()).map(String::as_str);
-    of_ports.filter(|key| lacks(OF_PORT, key)).chain(lacks(OF_SPEC, key).then_some(key)).collect()
+    of_ports.filter(|key| lacks(PORT_KEYS, key)).chain(lacks(SPEC_KEYS, key).then_some(key)).collect()
 }
 
 #[cfg(test)]
@@ -343,6 +402,34 @@ mod tests {
         let stored = json!({"protocol": "TCP", "targetPort": 80});
         let stored: ServicePort = serde_json::from_value(stored).unwrap();
         assert_eq!((stored.port, stored.target), (0, Ports::Range(80, 80)), "the older stored format");
+    }
+
+    #[test]
+    fn the_annotation_restricts_clients_unless_the_field_does() {
+        let ranges = |spec: serde_json::Value| {
+            let metadata = json!({"name": "web", "annotations": {SOURCE_RANGES_ANNOTATION: "192.0.2.0/24, 2001:db8::/32"}});
+            let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec});
+            let stored = json!(serde_json::from_value::<Service>(service).unwrap());
+            stored["spec"]["loadBalancerSourceRanges"].clone()
+        };
+        assert_eq!(ranges(json!({})), json!(["192.0.2.0/24", "2001:db8::/32"]));
+        assert_eq!(ranges(json!({"loadBalancerSourceRanges": ["10.0.0.0/8"]})), json!(["10.0.0.0/8"]));
+    }
+
+    #[test]
+    fn only_the_values_of_the_api_server_may_differ_from_a_served_service() {
+        let spec = |spec: serde_json::Value| serde_json::from_value::<ServiceSpec>(spec).unwrap();
+        let served = spec(json!({
+            "type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80, "nodePort": 30080}], "clusterIP": "10.96.0.7",
+            "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "sessionAffinity": "None", "externalTrafficPolicy": "Cluster",
+        }));
+        let file = json!({"type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80}]});
+        assert!(spec(file.clone()).is_served_as(&served));
+        for key in ["type", "selector"] {
+            let mut edited = file.clone();
+            edited[key].take();
+            assert!(!spec(edited).is_served_as(&served), "{key}");
+        }
     }
 
     #[test]

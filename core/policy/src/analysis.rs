@@ -6,6 +6,9 @@
 //! are evaluated only once for all groups that those rules treat alike.
 
 mod address_names;
+mod budget;
+mod classes;
+mod comparison;
 mod differences;
 mod evaluator;
 mod felix;
@@ -32,19 +35,19 @@ use crate::ranges::without;
 use crate::{Rulebook, Selector};
 
 pub use address_names::{AddressNames, name_sample_addresses};
+pub use budget::TooLarge;
 pub use differences::{differences, differences_with_open_ports};
 pub use felix::FelixWarning;
 pub use graph::{edges, graph};
-pub use groups::groups_left_out;
 pub use lint::lint;
 pub use offline::{OfflineCluster, UnknownParty};
 pub use rows::{AT, RuleNames};
 pub use samples::{more_addresses, sample_names};
 pub use subjects::changed_subjects;
-pub use unmatched::unmatched;
+pub use unmatched::{uncompared_policies, unmatched};
 
-/// Maximum number of groups per address family that the analysis compares or draws.
-pub const MAX_GROUPS: usize = 1_000;
+/// The sample for all protocols that no rule names. Rules cannot name this number.
+pub const OTHER_PROTOCOLS: u8 = 0;
 
 /// A pod, a node or an IP address that can be the client or the server of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,8 +107,10 @@ pub struct Differences {
     pub changes: Vec<Change>,
     /// A client and a server whose connections stay denied, but at the other end. The two nodes do not switch together.
     pub moved_denial: Option<[String; 2]>,
-    /// Number of groups that were not compared because they exceed [`MAX_GROUPS`].
+    /// Number of groups whose rules were not compared, because the analysis had used up its budget.
     pub left_out: u64,
+    /// True if a client's egress policies give another verdict for a node's port, whatever that node's own policies say.
+    pub changes_egress_to_nodes: bool,
     /// The client ports that rules distinguish, but that were not compared because there are too many.
     pub skipped_client_ports: Vec<u16>,
 }
@@ -119,13 +124,22 @@ impl Differences {
                  the change, so apply the new denial first"
             ));
         }
+        warnings
+    }
+
+    /// Describes the connections that may change although they were not compared.
+    pub fn not_compared(&self) -> Vec<String> {
+        let mut all = Vec::new();
         if !self.skipped_client_ports.is_empty() {
             let ports = Names::first(5, self.skipped_client_ports.iter());
-            warnings.push(format!(
-                "rules name too many source ports, so connections from {ports} were not compared"
-            ));
+            all.push(format!("connections from the source ports {ports}, because rules name too many"));
         }
-        warnings
+        if self.changes_egress_to_nodes && self.changes.is_empty() {
+            all.push(
+                "connections that bypass a node's host policies, such as those to published ports".into(),
+            );
+        }
+        all
     }
 }
 
@@ -154,6 +168,13 @@ pub struct Change {
 }
 
 impl Change {
+    /// Removes the changes of [`OTHER_PROTOCOLS`], unless there are no others. Most changes of all ports include them.
+    pub fn drop_other_protocols(changes: &mut Vec<Change>) {
+        if changes.iter().any(|change| change.protocol != OTHER_PROTOCOLS) {
+            changes.retain(|change| change.protocol != OTHER_PROTOCOLS);
+        }
+    }
+
     /// Returns true if this change gives all connections of another the same new verdict.
     fn covers(&self, other: &Change) -> bool {
         let includes = |all: &[String], some: &[String]| {
@@ -173,7 +194,7 @@ pub struct Finding {
     /// Zero-based index of the rule within its direction, or None if the finding concerns the whole policy.
     pub rule: Option<usize>,
     /// The kind of finding: `RuleNeverDecides`, `SelectorMatchesNothing`, `AllowsEverything`, `NobodyAsks`,
-    /// `HbonePortShut`, `AnswersDenied`, `GroupAddressDenied` or `AnalysisIncomplete`.
+    /// `HbonePortShut`, `AnswersDenied`, `GroupAddressDenied`, `TierMissing` or `AnalysisIncomplete`.
     pub code: &'static str,
     /// Describes the problem and how to fix it.
     pub message: String,

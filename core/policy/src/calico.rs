@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use tartan_model::{Cidr, Direction, Family, Name, ObjectName, Order, ProtocolNumber};
 use tartan_objects::calico::{
-    CalicoPolicySpec, CalicoRule, EntityRule, IcmpMatch, ObjectSelector, ProfileSpec, ServiceAccountMatch,
+    CalicoPolicySpec, CalicoRule, EntityRule, IcmpMatch, ObjectSelector, ProfileSpec, RuleAction,
+    ServiceAccountMatch,
 };
 use tartan_objects::http::RequestMatch;
 use tartan_objects::policy::{Direction as Type, Ports as WrittenPorts};
@@ -160,14 +161,14 @@ fn rule(
         family: families.first().copied().filter(|_| families.len() == 1),
         not_protocol: written.not_protocol.map(|ProtocolNumber(number)| number),
         traffic: traffic(written),
-        own: remote(own, namespace),
-        peers: remote(peer, namespace).map(|remote| vec![remote]),
+        own: remote(own, namespace, written.action),
+        peers: remote(peer, namespace, written.action).map(|remote| vec![remote]),
         request: written.http.as_ref().map(|http| Arc::new(decode_path_patterns(RequestMatch::from(http)))),
         ..Rule::new(number, written.action.into())
     };
     let rule = if rule.request.is_some() { rule.restricted_to_tcp() } else { rule };
     let with_peers = |remotes| Rule { peers: Some(remotes), ..rule.clone() };
-    if families.is_empty() || written.allows_empty_domains() {
+    if families.is_empty() || written.allows_empty_domains() || written.names_service_without_namespace() {
         return vec![with_peers(Vec::new())];
     }
     let Some(service) = service_of(peer, namespace) else { return vec![rule] };
@@ -235,8 +236,8 @@ fn icmp_ports(icmp: &IcmpMatch) -> Ports {
 
 /// Translates the conditions on one end of a connection. Returns None if they match any address. In a namespaced
 /// policy, any label condition limits the match to the policy's namespace, unless there is a namespace selector.
-fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<PeerMatch> {
-    let accounts = end.service_accounts.as_ref().and_then(accounts);
+fn remote(end: &EntityRule, namespace: Option<&Name>, action: RuleAction) -> Option<PeerMatch> {
+    let accounts = end.service_accounts.as_ref().and_then(|it| accounts(it, action));
     let mut not_selector = parsed(end.not_selector.as_ref()).cloned();
     let selector_parts = accounts.into_iter().chain(parsed(end.selector.as_ref()).cloned());
     let selector_parts = selector_parts.reduce(Selector::and);
@@ -268,10 +269,15 @@ fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<PeerMatch> {
     (remote != PeerMatch::default()).then_some(remote)
 }
 
-fn accounts(account_match: &ServiceAccountMatch) -> Option<Selector> {
+/// In Felix, the selector `all()` also matches network sets and host endpoints. A rule that allows matches only pods here.
+fn accounts(account_match: &ServiceAccountMatch, action: RuleAction) -> Option<Selector> {
+    let selector = parsed(account_match.selector.as_ref());
+    if account_match.names.is_empty() && selector == Some(&Selector::All) && action != RuleAction::Allow {
+        return Some(Selector::All);
+    }
     let names = account_match.names.iter().map(ToString::to_string).collect();
     let named = (!account_match.names.is_empty()).then(|| Selector::In(ACCOUNT.into(), names));
-    parsed(account_match.selector.as_ref()).map(on_accounts).into_iter().chain(named).reduce(Selector::and)
+    selector.map(on_accounts).into_iter().chain(named).reduce(Selector::and)
 }
 
 /// Returns the Service that a source or destination refers to. Its namespace defaults to the policy's.

@@ -184,6 +184,16 @@ impl Policy {
     pub(crate) fn all_rules(&self) -> impl Iterator<Item = &Rule> {
         self.ingress.iter().chain(&self.egress).flatten()
     }
+
+    /// Returns the conditions of all rules on either end of a connection.
+    pub fn all_matches(&self) -> impl Iterator<Item = &PeerMatch> {
+        self.all_rules().flat_map(|rule| rule.peers.iter().flatten().chain(&rule.own))
+    }
+
+    /// Returns true if a rule names an address range.
+    pub(crate) fn has_ranges(&self) -> bool {
+        self.all_matches().any(|it| it.nets.is_some() || !it.not_nets.is_empty())
+    }
 }
 
 /// A policy rule. It matches a connection if all of its conditions hold.

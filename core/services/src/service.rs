@@ -82,7 +82,10 @@ struct ServedIngress {
 impl TryFrom<Served> for Service {
     type Error = NameError;
 
-    fn try_from(Served { metadata, spec, status }: Served) -> Result<Service, NameError> {
+    fn try_from(Served { metadata, mut spec, status }: Served) -> Result<Service, NameError> {
+        if let Some(ranges) = metadata.annotations.get(service::SOURCE_RANGES_ANNOTATION) {
+            spec.add_annotated_ranges(ranges);
+        }
         let ingress = |served: ServedIngress| Ingress {
             address: served.ip.and_then(|address| address.parse().ok()),
             is_proxy: served.ip_mode.as_deref() == Some("Proxy"),

@@ -179,7 +179,7 @@ spec:
                 type: string
                 enum: [bridge, routed]
               policy:
-                description: Whether network policies are enforced.
+                description: Whether network policies are enforced. Without a value, a flannel network starts with the first policy.
                 type: boolean
               egressToNode:
                 description: Whether egress policies also apply to traffic to the pod's own node (policy), or not (allow).

@@ -25,15 +25,15 @@ spec:
             description: The pods, the destinations, the nodes and the addresses.
             type: object
             properties:
-              # The patterns reject kubectl's syntax, app=web, in place of app == 'web'.
+              # The pattern is Calico's selector grammar, except that it cannot match parentheses.
               namespaceSelector:
                 description: Selects the pods' namespaces. The default is all.
                 type: string
-                pattern: "^([^='\"]|([=!]=\\s*)?('[^']*'|\"[^\"]*\"))*$"
+                pattern: &selector '^([ \t]*|[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*((&&|\|\|)[ \t!(]*((all|global)\([ \t]*\)|has\([ \t]*[A-Za-z0-9_./-]+[ \t]*\)|[A-Za-z0-9_./-]+([ \t]*[=!]=|[ \t]+(contains|(starts|ends)[ \t]*with))[ \t]*(''[^'']*''|"[^"]*")|[A-Za-z0-9_./-]+[ \t]+(not[ \t]*)?in[ \t]*\{([ \t]*(''[^'']*''|"[^"]*")[ \t]*,)*([ \t]*(''[^'']*''|"[^"]*"))?[ \t]*\})[ \t)]*)*)$'
               selector:
                 description: Selects the pods. The default is all.
                 type: string
-                pattern: "^([^='\"]|([=!]=\\s*)?('[^']*'|\"[^\"]*\"))*$"
+                pattern: *selector
               destinations:
                 description: The selected address ranges. The default is everything outside the cluster.
                 type: array
@@ -44,7 +44,7 @@ spec:
               nodeSelector:
                 description: Selects the nodes that may be the gateway. The default is all.
                 type: string
-                pattern: "^([^='\"]|([=!]=\\s*)?('[^']*'|\"[^\"]*\"))*$"
+                pattern: *selector
               addresses:
                 description: The source addresses, at most one in each family. The default is the active node's own.
                 type: array

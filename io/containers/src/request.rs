@@ -29,6 +29,9 @@ pub enum EngineError {
         /// The engine's error message.
         message: String,
     },
+    /// The engine describes a container that Tartan cannot handle.
+    #[error("container {container}: {reason}")]
+    Unsupported { container: String, reason: String },
     /// The response did not arrive, or could not be read.
     #[error("no valid response to request {path}")]
     Broken {

@@ -131,8 +131,8 @@ fn check(options: &Options) -> Result<Object> {
             "this network needs /dev/net/tun: {error}; start the lab as root, or give all users access, as udev does: sudo chmod 666 /dev/net/tun"
         )));
     }
-    if options.demo && !resolved.policy {
-        bail!(Usage("--demo needs network policy: use --preset canal, calico or weave".into()));
+    if options.demo && !resolved.enforces_policies() {
+        bail!(Usage("--demo needs network policy: remove --set policy=false".into()));
     }
     Ok(network)
 }

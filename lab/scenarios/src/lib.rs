@@ -8,6 +8,7 @@
 )]
 
 mod agents;
+pub mod applications;
 pub mod before;
 pub mod calls;
 mod capture;

@@ -110,6 +110,64 @@ fn releases_share_a_mesh() {
 }
 
 #[test]
+fn dormant_policies_are_previewed_and_stay_dormant_on_request() {
+    let Some(old) = previous_release::programs() else { return };
+    let new = programs();
+    let _lock = lock();
+    let lab = Lab::by(&old, "t-dormant", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
+    let file = lab.file("n1", "objects.yaml");
+    let apply = |folder: &Path, objects: &str| {
+        std::fs::write(&file, objects).unwrap();
+        tartan(
+            folder,
+            &lab,
+            &["--lab", lab.name(), "--node", "n1", "apply", "--wait", "-f", file.to_str().unwrap()],
+        );
+    };
+    let preview = || {
+        let mut command = std::process::Command::new(new.join("tartan"));
+        run_command(command.args(["--lab", lab.name(), "--node", "n1", "plan", "--check"]))
+    };
+    apply(
+        &old,
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}",
+    );
+    let ran = preview();
+    assert!(ran.code == 1 && ran.stdout.contains("p1") && ran.stdout.contains("deny"), "{ran:?}");
+
+    let mut network = lab.ask("n1", &["get", "clusternetwork"])[0].take();
+    network["spec"]["policy"] = json!(false);
+    apply(&new, &network.to_string());
+    preview().ok();
+    let probes = Probes::between_all(&lab, &["p1", "p2"], Duration::from_millis(5));
+    for folder in [&new, &old] {
+        for node in ["n1", "n2"] {
+            lab.restart_agent_of(folder, node);
+            lab.assert_full(2, &[]);
+            assert_eq!(lab.ask(node, &["get", "clusternetwork"])[0]["spec"], network["spec"]);
+            lab.verb(node, &["get", "networkpolicy", "deny"]).ok();
+        }
+    }
+    probes.assert_none_lost(100);
+}
+
+#[test]
+fn the_first_policy_waits_for_the_upgrade_of_all_nodes() {
+    let Some(old) = previous_release::programs() else { return };
+    let lab = Lab::up("t-waking", &["--nodes", "2", "--pods", "1"]);
+    let file = lab.file("n1", "policy.yaml");
+    std::fs::write(&file, tartan_scenarios::policies::only_from("db", &[])).unwrap();
+    let apply = |flag: &str| lab.verb("n1", &["apply", flag, "-f", file.to_str().unwrap()]);
+    lab.restart_agent_of(&old, "n2");
+    wait_until("the policy is refused", WAIT_TIMEOUT, || {
+        apply("--dry-run").stderr.contains("previous release on n2")
+    });
+    assert_ne!(apply("--wait").code, 0);
+    lab.restart_agent_of(&programs(), "n2");
+    wait_until("the policy is accepted", WAIT_TIMEOUT, || apply("--wait").code == 0);
+}
+
+#[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn older_agents_run_in_new_networks_of_each_preset_and_store() {
     let Some(old) = previous_release::programs() else { return };

@@ -416,6 +416,13 @@ impl TestAgent {
         self.ask(Needs::PLAN, move |view| view.plan(&objects)).expect("a plan")
     }
 
+    /// Runs one tick, and returns the reason why `tartan apply` would refuse the objects in `text`.
+    #[track_caller]
+    pub fn refusal(&mut self, text: &str) -> Option<String> {
+        let objects = parse("test", text).expect("objects");
+        self.ask(Needs::PLAN, move |view| view.refusal(&objects)).expect("valid objects")
+    }
+
     fn ask<T: Send + 'static>(
         &mut self,
         needs: Needs,

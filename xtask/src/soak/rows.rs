@@ -50,6 +50,10 @@ const ROWS: &[Row] = &[
     row("forecasts", "200 random changes of policies: `plan` predicts the effect on packets and connections")
         .of("policy", "predictions::")
         .with("TARTAN_FORECASTS", "200"),
+    row("checks", "2,000 random edits: `plan --check` never passes if `explain` gives another verdict")
+        .of("decide-integration", "checks::")
+        .with("TARTAN_CHECKS", "2000")
+        .optimized(),
     row("changes", "51 seeded changes of 32 policies in SQLite, etcd and a mesh: no packet leaks or is lost")
         .of("policy", "atomic::changes_neither")
         .with("TARTAN_CHANGES", "17"),

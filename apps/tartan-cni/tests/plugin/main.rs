@@ -420,7 +420,7 @@ fn invalid_values_have_code_7() {
         conf["args"] = json!({"cni": {"labels": labels}});
         Call::new("ADD", &conf).with("CNI_NETNS", netns.text()).run().error()
     };
-    assert_eq!(labels((0..65).map(|n| json!({"key": format!("k{n}")})).collect()).0, 7);
+    assert_eq!(labels((0..257).map(|n| json!({"key": format!("k{n}")})).collect()).0, 7);
     assert_eq!(labels(vec![json!({"key": ""})]).0, 7);
     assert_eq!(labels(vec![json!({"key": "k".repeat(318)})]).0, 7);
     assert_eq!(labels(vec![json!({"key": "k", "value": "v".repeat(64)})]).0, 7);

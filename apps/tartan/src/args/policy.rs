@@ -123,7 +123,7 @@ pub(crate) struct PlanArgs {
     /// The objects to preview: a file, a directory with .yaml, .yml and .json files, or - for standard input
     #[arg(short, long = "file", value_name = "FILE|DIR|-")]
     pub(crate) files: Vec<PathBuf>,
-    /// Exit with code 1 if a verdict would change, or if traffic would or may be cut
+    /// Exit with code 1 if a verdict would change, or if traffic would or may be cut, and with 3 if something was not compared
     #[arg(long)]
     pub(crate) check: bool,
     /// Exit with code 1 if traffic in the flow log would be denied, and with 3 if a node's log cannot be read
@@ -163,6 +163,7 @@ Rules are checked against the pods that exist now, or against the pods in the fi
   NobodyAsks              HTTP rules select pods that have no proxy
   HbonePortShut           a pod in Istio's ambient mode denies ztunnel
   AnswersDenied           a doNotTrack policy does not allow the replies
+  TierMissing             a policy names a tier that does not exist
   RuleUnused              with --unused: no logged connection needed the rule
 
 With -f, the command also finds Istio and Envoy settings that let requests bypass authorization: AuthorizerFailsOpen, AuthorizerAskedInPart, AuthorizerOffForRoute and PortsPastProxy.")]

@@ -22,7 +22,7 @@ Examples:
 
 The agent must be running. An existing network is not changed.")]
 pub(crate) struct Init {
-    /// The network's preset: flannel; canal, which adds network policy; calico, with BGP routing; or weave, one
+    /// The network's preset: flannel; canal, with routed pods; calico, with BGP routing; or weave, one
     /// encrypted segment over all machines, without a store [default: flannel]
     #[arg(long, value_parser = preset)]
     pub(crate) preset: Option<Preset>,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{Applied, ConditionRow, NodeRow, Status};
+use tartan_model::Code;
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
@@ -12,16 +13,6 @@ use crate::client::agent::Agent;
 use crate::input::prompt::Prompt;
 use crate::output::say;
 
-/// The code of the condition that is reported when no network enforces policies.
-const UNENFORCED: &str = "PoliciesNotEnforced";
-/// The policy kinds that apply only to pods, and so are enforced only in networks with `policy: true`.
-const POD_POLICY_KINDS: [ObjectKind; 5] = [
-    ObjectKind::NetworkPolicy,
-    ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy),
-    ObjectKind::Policy(PolicyObjectKind::ClusterNetworkPolicy),
-    ObjectKind::Policy(PolicyObjectKind::AdminNetworkPolicy),
-    ObjectKind::Policy(PolicyObjectKind::BaselineAdminNetworkPolicy),
-];
 /// The kind of Istio's policies, which are also enforced by networks with `serviceMesh: true`.
 const ISTIO_POLICY_KIND: ObjectKind = ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);
 /// Codes of transient conditions, which `apply` does not warn about: work in progress, and the state of sessions and probes.
@@ -58,10 +49,14 @@ pub(crate) fn apply(
     show: impl FnOnce(&[Applied]) -> Result<()>,
 ) -> Result<()> {
     let kinds: Vec<ObjectKind> = objects.iter().map(Object::kind).collect();
-    let has_policy = kinds.iter().any(|kind| POD_POLICY_KINDS.contains(kind));
-    let before = if objects.iter().any(may_cause_conditions) { conditions(agent) } else { None };
+    let has_policy = kinds.iter().any(|kind| kind.is_network_policy());
+    let mut before = if objects.iter().any(may_cause_conditions) { conditions(agent) } else { None };
+    // This warning is repeated for every policy that is applied in vain.
+    before
+        .iter_mut()
+        .for_each(|all| all.retain(|it| !has_policy || it.code != Code::PoliciesNotEnforced.as_str()));
     crate::commands::policy::warn_of_unmatched(agent, &objects);
-    let outages = outages(agent, &objects);
+    let outages = outages(agent, &objects)?;
     // The warnings appear in the confirmation prompt if there is one. Otherwise they are printed after the objects are
     // accepted.
     let mut warnings: Vec<String> =
@@ -76,18 +71,11 @@ pub(crate) fn apply(
         let mut after = conditions(agent).unwrap_or_default();
         after.retain(|it| !before.contains(it) && !TRANSIENT_CONDITIONS.contains(&it.code.as_str()));
         after.retain(|it| outages.iter().all(|outage| outage.code != it.code));
-        // Unenforced policies get their own warning below.
-        after.retain(|it| !has_policy || it.code != UNENFORCED);
         after.iter().for_each(|it| say(format_args!("warning: {}", it.message)));
     }
     settled?;
     if waits {
         check_kinds_are_supported(agent, &kinds)?;
-    }
-    if has_policy {
-        let warning =
-            "policies are not enforced: no network has `policy: true`; set it in the ClusterNetwork";
-        warn_unless_any(agent, |network| network.policy, warning)?;
     }
     if kinds.contains(&ISTIO_POLICY_KIND) {
         let warning = "only Istio enforces AuthorizationPolicies: no network has `serviceMesh: true`";
@@ -97,21 +85,18 @@ pub(crate) fn apply(
 }
 
 /// Returns the traffic that these objects would cut although policies allow it.
-fn outages(agent: &Agent, objects: &[Object]) -> Vec<ConditionRow> {
+fn outages(agent: &Agent, objects: &[Object]) -> Result<Vec<ConditionRow>> {
     let is_network = |object: &&Object| matches!(object, Object::ClusterNetwork(_) | Object::IpPool(_));
     let objects: Vec<Object> = objects.iter().filter(is_network).cloned().collect();
     if objects.is_empty() {
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    // Ignore errors, because the `Apply` request that follows reports them.
-    agent.ask(&Request::Outages { objects }).unwrap_or_default()
+    agent.ask(&Request::Outages { objects })
 }
 
-/// Returns true if applying the object can cause new conditions on this node. That is not expected of Namespaces and of
-/// namespaced Kubernetes objects such as NetworkPolicies.
+/// Returns true if applying the object can cause new conditions on this node. That is not expected of Namespaces, Pods and ServiceAccounts.
 fn may_cause_conditions(object: &Object) -> bool {
-    let kind = object.kind();
-    matches!(kind, ObjectKind::Policy(_)) || !kind.is_namespaced() && kind != ObjectKind::Namespace
+    !matches!(object.kind(), ObjectKind::Namespace | ObjectKind::Pod | ObjectKind::ServiceAccount)
 }
 
 /// Fails if a live node runs a release that does not support one of these kinds. Older agents ignore objects of unknown kinds

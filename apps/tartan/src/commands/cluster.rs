@@ -3,7 +3,7 @@
 pub(crate) mod admission;
 mod bundle;
 mod helper_pod;
-mod migrate;
+pub(super) mod migrate;
 mod relay;
 mod uninstall;
 mod wait;

@@ -94,7 +94,7 @@ pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
     Ok(if explanation.works() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn is_unknown_pod(agent: &Agent, party: &Party) -> bool {
+pub(super) fn is_unknown_pod(agent: &Agent, party: &Party) -> bool {
     matches!(party, Party::Pod(pod) if agent.all_endpoints().is_ok_and(|all| all.iter().all(|row| row.pod != *pod)))
 }
 

@@ -89,18 +89,15 @@ pub(crate) fn run(
     show_objects(shared, &objects, || table::objects(kind, &objects))
 }
 
-/// Warns about the objects that a list omits: Kubernetes may store objects that Tartan cannot read. The agent has conditions
-/// only for the kinds that configure the network.
+/// Warns about the objects that a list omits: Kubernetes may store objects that Tartan cannot read.
 fn warn_about_unreadable(agent: &Agent, kinds: &[ObjectKind], name: Option<&str>) {
-    use ObjectKind::{Namespace, NetworkPolicy, Node, Pod, Policy, ServiceAccount};
-    if kinds
-        .iter()
-        .all(|kind| matches!(kind, Namespace | NetworkPolicy | Node | Pod | Policy(_) | ServiceAccount))
-    {
+    use ObjectKind::{Namespace, Node, Pod, ServiceAccount};
+    if kinds.iter().all(|kind| matches!(kind, Namespace | Node | Pod | ServiceAccount)) {
         return;
     }
     let Ok(status) = agent.ask::<Status>(&Request::Status) else { return };
-    let codes = [Code::ObjectNotUnderstood, Code::UnusedObjectNotUnderstood].map(Code::as_str);
+    let codes = [Code::ObjectNotUnderstood, Code::PolicyNotUnderstood, Code::UnusedObjectNotUnderstood]
+        .map(Code::as_str);
     let name = name.map(|name| format!("{name} ")).unwrap_or_default();
     for condition in status.conditions {
         let is_listed = kinds.iter().any(|kind| condition.message.starts_with(&format!("{kind} {name}")));
@@ -176,8 +173,24 @@ fn show_objects(shared: &Shared, objects: &[Object], table: impl FnOnce() -> Str
     if shared.output != Output::Yaml {
         return shared.show(&objects, table);
     }
+    print(&to_yaml(objects)?)
+}
+
+fn to_yaml(objects: &[Object]) -> Result<String> {
     let documents = objects.iter().map(serde_saphyr::to_string).collect::<Result<Vec<_>, _>>()?;
-    print(&documents.join("---\n"))
+    Ok(documents.join("---\n"))
+}
+
+/// Returns all of the store's objects, as `tartan apply` reads them.
+pub(crate) fn export(agent: &Agent) -> Result<String> {
+    let mut all = Vec::new();
+    for kind in ObjectKind::ALL {
+        match objects(agent, kind, None, None) {
+            Err(error) if is_unknown_kind(&error, kind) => {}
+            found => all.extend(found?),
+        }
+    }
+    to_yaml(&all)
 }
 
 /// Validates an object's name and returns its full form. For a namespaced kind that is `NAMESPACE/NAME`, where the namespace

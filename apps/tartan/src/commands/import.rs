@@ -12,11 +12,16 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use serde::Serialize;
 use serde_json::{Value, json};
+use tartan_api::rpc::Request;
 use tartan_model::NetworkName;
 use tartan_objects::flannel;
 use tartan_objects::network::ClusterNetwork;
+use tartan_objects::object::{Object, ObjectKind};
 
 use crate::args::ImportVerb;
+use crate::client::agent::Agent;
+use crate::client::target::Shared;
+use crate::commands::cluster::migrate;
 use crate::input::files::{self, BadInput};
 use crate::output::{Output, json, print, say};
 
@@ -25,12 +30,40 @@ use crate::output::{Output, json, print, say};
 ///
 /// # Errors
 /// Fails if the input cannot be read, or does not describe a network.
-pub(crate) fn run(output: Output, verb: &ImportVerb) -> Result<()> {
+pub(crate) fn run(shared: &Shared, verb: &ImportVerb) -> Result<()> {
+    let output = shared.output;
     match verb {
-        ImportVerb::Flannel { file, name } => show(output, &of_flannel(file, name)?),
+        ImportVerb::Flannel { file, name } => {
+            let mut network = of_flannel(file, name)?;
+            if has_policies(shared)? {
+                say(format_args!(
+                    "policy: set to false, because the cluster has policies, which flannel ignores"
+                ));
+                network.ignore_policies();
+            }
+            show(output, &network)
+        }
         ImportVerb::Calico { path } => show(output, &of_calico(path)?),
         ImportVerb::Metallb { paths } => show_all(output, &of_metallb(paths)?),
     }
+}
+
+/// Returns true if Kubernetes, or else a running agent's store, has network policies.
+fn has_policies(shared: &Shared) -> Result<bool> {
+    if let Some(cluster) = &shared.cluster {
+        return migrate::policies::exist(cluster);
+    }
+    let socket = shared.socket()?;
+    if !socket.try_exists()? {
+        return Ok(false);
+    }
+    let agent = Agent::Socket(socket);
+    for kind in ObjectKind::ALL.into_iter().filter(|kind| kind.is_network_policy()) {
+        if !agent.ask::<Vec<Object>>(&Request::Get { kind, name: None })?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn show(output: Output, network: &impl Serialize) -> Result<()> {

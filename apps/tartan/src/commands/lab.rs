@@ -134,7 +134,7 @@ Examples:
 
 #[derive(Debug, Args)]
 struct Up {
-    /// The network's preset: flannel; canal, which adds network policy; calico, with BGP routing; or weave, one encrypted
+    /// The network's preset: flannel; canal, with routed pods; calico, with BGP routing; or weave, one encrypted
     /// segment over all nodes. With --demo, the default is canal
     #[arg(long, default_value = "flannel", default_value_if("demo", "true", "canal"))]
     preset: String,

@@ -31,12 +31,18 @@ struct PlanRow<'a> {
 
 pub(crate) fn run(shared: &Shared, args: &PlanArgs) -> Result<ExitCode> {
     let (Some(from), Some(to)) = (&args.from, &args.to) else {
-        return of_objects(shared, &agent(shared)?, files::read(&args.files, &ReadOptions::default())?, args);
+        let (agent, objects) = (agent(shared)?, files::read(&args.files, &ReadOptions::default())?);
+        if objects.is_empty()
+            && let Some((networks, plan)) = policy::dormant::plan(shared, &agent)?
+        {
+            return report(shared, &plan, networks, args);
+        }
+        return of_objects(shared, &agent, objects, args);
     };
-    let plan = policy::compare(from, to)?;
+    let plan = policy::comparison::compare(from, to)?;
     print_warnings(&plan);
     shared.show(&plan, || table::comparison(&plan))?;
-    Ok(exit_code(!args.check || is_harmless(&plan)))
+    if args.check { check(&plan) } else { Ok(ExitCode::SUCCESS) }
 }
 
 pub(crate) fn of_objects(
@@ -45,35 +51,39 @@ pub(crate) fn of_objects(
     objects: Vec<Object>,
     args: &PlanArgs,
 ) -> Result<ExitCode> {
-    let plan = policy::plan_of(agent, objects.clone())?;
-    print_warnings(&plan);
+    report(shared, &policy::plan_of(agent, objects.clone())?, objects, args)
+}
+
+/// Prints a plan with the observed traffic that its objects would deny, and runs the checks that `args` asks for.
+fn report(shared: &Shared, plan: &Plan, objects: Vec<Object>, args: &PlanArgs) -> Result<ExitCode> {
+    print_warnings(plan);
     let lists_steps = args.verbose || objects.is_empty();
     let breakage = find_breakage(shared, objects, args)?;
     // Shorten the output only on a terminal or with `--check-observed`, so that existing scripts still get all rows.
     let is_brief = breakage.is_some() && !args.all && (args.check_observed || Terminal::get().is_some());
-    let row = PlanRow { plan: &plan, observed: breakage.as_ref().map(|it| it.rows.as_slice()) };
+    let row = PlanRow { plan, observed: breakage.as_ref().map(|it| it.rows.as_slice()) };
     shared.show(&row, || {
         let shown = breakage.as_ref().filter(|it| is_brief || !it.rows.is_empty());
         let first = shown.map(|it| table::breakage(it) + "\n").unwrap_or_default();
         if !is_brief || plan.verdicts.is_empty() {
-            return first + &table::plan(&plan, lists_steps);
+            return first + &table::plan(plan, lists_steps);
         }
         let rest = table::plan(&Plan { verdicts: Vec::new(), ..plan.clone() }, lists_steps);
-        format!("{first}{}; --all lists them\n{rest}", table::changed_verdicts(&plan))
+        format!("{first}{}; --all lists them\n{rest}", table::changed_verdicts(plan))
     })?;
-    let is_safe = !args.check || is_harmless(&plan);
-    let Some(breakage) =
-        breakage.filter(|it| args.check_observed || !plan.verdicts.is_empty() || !it.rows.is_empty())
-    else {
-        return Ok(exit_code(is_safe));
-    };
-    breakage.print_notes();
-    if args.check_observed && breakage.rows.is_empty() {
-        breakage.require_complete()?;
+    let breakage =
+        breakage.filter(|it| args.check_observed || !plan.verdicts.is_empty() || !it.rows.is_empty());
+    if let Some(breakage) = breakage {
+        breakage.print_notes();
+        let cuts_hosts = plan.connections.iter().any(|it| it.from.pod.is_none() && it.to.pod.is_none());
+        if args.check_observed && (cuts_hosts || !breakage.rows.is_empty()) {
+            return Ok(exit_code(false));
+        }
+        if args.check_observed {
+            breakage.require_complete()?;
+        }
     }
-    let cuts_hosts = plan.connections.iter().any(|it| it.from.pod.is_none() && it.to.pod.is_none());
-    let breaks_traffic = cuts_hosts || !breakage.rows.is_empty();
-    Ok(exit_code(is_safe && !(breaks_traffic && args.check_observed)))
+    if args.check { check(plan) } else { Ok(ExitCode::SUCCESS) }
 }
 
 /// Finds the observed traffic that the objects would deny. Returns `None` if there are no objects, or if the flow log cannot be
@@ -108,6 +118,16 @@ fn print_warnings(plan: &Plan) {
     plan.warnings.iter().for_each(|warning| say(format_args!("warning: {warning}")));
 }
 
-fn is_harmless(plan: &Plan) -> bool {
-    plan.verdicts.is_empty() && plan.connections.is_empty() && plan.outages.is_empty()
+/// Returns the exit code of `--check`.
+///
+/// # Errors
+/// Fails if no connection is known to be affected, but some were not compared.
+fn check(plan: &Plan) -> Result<ExitCode> {
+    let is_harmless = plan.verdicts.is_empty() && plan.connections.is_empty() && plan.outages.is_empty();
+    if is_harmless && (plan.left_out > 0 || !plan.not_compared.is_empty()) {
+        return Err(policy::incomplete(
+            "the check is incomplete, because some connections were not compared".into(),
+        ));
+    }
+    Ok(exit_code(is_harmless))
 }

@@ -1,7 +1,9 @@
 //! Commands that analyze a whole set of policies, read from an agent or from files: `plan`, `policy lint`, `policy test` and
 //! `policy graph`.
 
+pub(crate) mod comparison;
 mod documents;
+pub(crate) mod dormant;
 mod empty_lists;
 mod expected;
 mod felix;
@@ -9,19 +11,14 @@ mod graph;
 mod mesh_settings;
 pub(crate) mod promote;
 pub(crate) mod suggest;
+pub(crate) mod test;
 pub(crate) mod unused;
 
-use std::path::{Path, PathBuf};
-
 use anyhow::{Result, bail};
-use tartan_api::explain::{Explain, RuleName, Verdict};
-use tartan_api::rpc::Request;
+use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{GraphEdge, GraphFocus, LintRow, Plan};
 use tartan_objects::object::Object;
-use tartan_policy::analysis::{
-    Finding, MAX_GROUPS, OfflineCluster, Survey, differences, graph as graph_of, groups_left_out,
-    lint as lint_of, name_sample_addresses as words_of, unmatched,
-};
+use tartan_policy::analysis::{Finding, OfflineCluster, TooLarge, graph as graph_of, lint as lint_of};
 use tartan_policy::form::PolicyId;
 
 use crate::args::Offline;
@@ -33,28 +30,9 @@ use crate::output::say;
 pub(crate) use expected::Difference;
 pub(crate) use graph::{Graph, Matrix, dot};
 
-/// Returns the verdicts that differ between two sets of objects.
-///
-/// # Errors
-/// Fails if a file is not valid.
-pub(crate) fn compare(from: &Path, to: &Path) -> Result<Plan> {
-    let (before, after) = (site(&[from.into()])?, site(&[to.into()])?);
-    let (found, words) =
-        before.survey(|was| after.survey(|will_be| (differences(was, will_be), words_of(&[was, will_be]))));
-    let called = |policy: &PolicyId, rule| after.rule_name(policy, rule);
-    let known = before.survey(|survey| unmatched(survey, &|_| true));
-    let is_new = |finding: &Finding| !known.contains(finding);
-    let unmatched = after.survey(|survey| unmatched(survey, &|_| true));
-    unmatched.iter().filter(|it| is_new(it)).for_each(|finding| warn(&finding.row(&called)));
-    let verdicts = found.changes.iter().map(|change| change.row(&called, &words)).collect();
-    let mut warnings = found.warnings();
-    let forwarding = |survey: &Survey<'_, String>| {
-        Vec::from_iter(survey.rulebook.enforced_policies().filter(|it| it.applies_to_forwarding()).cloned())
-    };
-    if before.survey(forwarding) != after.survey(forwarding) {
-        warnings.push("policies for forwarded traffic differ; only `tartan plan -f` in the cluster compares that traffic".into());
-    }
-    Ok(Plan { verdicts, left_out: found.left_out, warnings, ..Plan::default() })
+/// Returns the error of a check that did not check everything. Its exit code is 3.
+pub(crate) fn incomplete(message: String) -> anyhow::Error {
+    Failure { code: FailureCode::TryAgain, message }.into()
 }
 
 /// Asks the agent what applying these objects would change.
@@ -79,14 +57,6 @@ pub(crate) fn warn_of_unmatched(agent: &Agent, objects: &[Object]) {
 fn warn(LintRow { rule, message, .. }: &LintRow) {
     let namespace = rule.namespace.as_ref().map(|namespace| format!("{namespace}/")).unwrap_or_default();
     say(format_args!("warning: {} {namespace}{}: {message}", rule.kind, rule.name));
-}
-
-fn warn_if_incomplete(left_out: u64) {
-    if left_out > 0 {
-        say(format_args!(
-            "warning: the graph is incomplete: {left_out} groups were omitted, because at most {MAX_GROUPS} are analyzed"
-        ));
-    }
 }
 
 /// Returns lint findings: rules that probably do not work as intended and, when files are checked, service mesh settings that
@@ -136,7 +106,7 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
 /// Returns the connections that policies allow. With `focus`, returns only connections from or to that pod or namespace.
 ///
 /// # Errors
-/// Fails if a file is not valid, if the agent does not answer, or if the focus has no allowed connection or does not exist.
+/// Fails if a file is not valid, if the agent does not answer, if there are too many connections, or if the focus has none.
 pub(crate) fn edges(
     agent: impl FnOnce() -> Result<Agent>,
     objects: &Offline,
@@ -144,16 +114,22 @@ pub(crate) fn edges(
 ) -> Result<Vec<GraphEdge>> {
     let edges = if objects.files.is_empty() {
         let agent = agent()?;
-        warn_if_incomplete(agent.ask(&Request::GroupsLeftOut)?);
+        // An agent of the previous release omits groups instead of failing.
+        if agent.ask::<u64>(&Request::GroupsLeftOut)? > 0 {
+            return Err(incomplete(TooLarge.to_string()));
+        }
         match focus {
             Some(focus) => agent.ask(&Request::GraphOf(focus.clone()))?,
             None => agent.ask(&Request::Graph)?,
         }
     } else {
-        site(&objects.files)?.survey(|survey| {
-            warn_if_incomplete(groups_left_out(survey));
-            graph_of(survey, focus)
-        })
+        let site = site(&files::read_offline(&objects.files)?)?;
+        if !site.forwarding_policies().is_empty() {
+            say(format_args!(
+                "note: the graph omits the policies for forwarded traffic, which may deny some of its connections"
+            ));
+        }
+        site.survey(|survey| graph_of(survey, focus)).map_err(|error| incomplete(error.to_string()))?
     };
     if edges.is_empty() && focus.is_none() {
         say(format_args!(
@@ -166,60 +142,23 @@ pub(crate) fn edges(
     }
 }
 
-/// Runs the test cases in the `expected` files, and returns those whose verdict differs. Stops after the first file that has a
-/// difference.
+/// Builds a cluster from files.
 ///
 /// # Errors
-/// Fails if a file is invalid, if the agent does not answer, or if a test case names an unknown source or destination.
-pub(crate) fn test(
-    agent: impl FnOnce() -> Result<Agent>,
-    expected: &[PathBuf],
-    objects: &Offline,
-) -> Result<Vec<Difference>> {
-    let expected = expected.iter().map(|file| expected::read(file)).collect::<Result<Vec<_>, BadInput>>()?;
-    let judge = if objects.files.is_empty() {
-        Evaluator::Agent(agent()?)
-    } else {
-        let objects = files::read_offline(&objects.files)?;
-        let site = OfflineCluster::new(&objects);
-        expected.iter().for_each(|list| expected::warn_of_unknown_nodes(list, &objects, &site));
-        Evaluator::Site(Box::new(site))
-    };
-    for list in expected {
-        let found = list.iter().map(|one| one.compare(|asked| judge.ask(asked)));
-        let found: Vec<Option<Difference>> = found.collect::<Result<_>>()?;
-        if let Evaluator::Site(site) = &judge {
-            expected::warn_of_unknown_addresses(&list, site);
-        }
-        if found.iter().any(Option::is_some) {
-            return Ok(found.into_iter().flatten().collect());
+/// Fails if the files lack a policy's tier, whose order decides verdicts.
+fn site(objects: &[Object]) -> Result<OfflineCluster, BadInput> {
+    with_all_tiers(OfflineCluster::new(objects))
+}
+
+fn with_all_tiers(site: OfflineCluster) -> Result<OfflineCluster, BadInput> {
+    for (tier, policies) in site.missing_tiers() {
+        if let Some(policy) = policies.first() {
+            let place = site.rule_name(policy, None).source.map(|it| format!("{}:{}: ", it.file, it.line));
+            return Err(BadInput::File(format!(
+                "{}{policy} names the Tier {tier}, which is not in the files; correct the name, or add the Tier",
+                place.unwrap_or_default()
+            )));
         }
     }
-    Ok(Vec::new())
-}
-
-/// Evaluates connections against policies, either through a running agent or offline from files.
-enum Evaluator {
-    Agent(Agent),
-    Site(Box<OfflineCluster>),
-}
-
-impl Evaluator {
-    fn ask(&self, asked: &Explain) -> Result<(Verdict, Option<RuleName>)> {
-        match self {
-            Evaluator::Agent(agent) => {
-                let told = agent.explain(asked)?;
-                Ok((told.verdict, told.rule))
-            }
-            Evaluator::Site(site) => {
-                let told = site.explain(asked).map_err(|error| BadInput::File(error.to_string()))?;
-                let rule = told.decisive.map(|step| site.rule_name(&step.policy, step.rule));
-                Ok((told.verdict, rule))
-            }
-        }
-    }
-}
-
-fn site(files: &[PathBuf]) -> Result<OfflineCluster, BadInput> {
-    Ok(OfflineCluster::new(&files::read_offline(files)?))
+    Ok(site)
 }

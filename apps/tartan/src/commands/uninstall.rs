@@ -79,6 +79,9 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
     let mut outcome = Uninstalled::default();
     agent.must_answer(&places)?;
     explain_interrupts()?;
+    if matches!(agent, Agent::Answers(_)) {
+        outcome.kept.extend(store::save_mesh_objects(&places)?);
+    }
     agent.stop_making_networks(&places);
     docker::remove_networks(&places, &mut outcome);
     // Stop the agent before removing its state, because it may refuse, and then that state must stay intact. The agent accepts

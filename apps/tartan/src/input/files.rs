@@ -9,6 +9,7 @@ use tartan_objects::object::Object;
 use thiserror::Error;
 
 use crate::input::manifest::{self, Manifest, ReadOptions, Surveyed};
+use crate::input::workload;
 use crate::output::say;
 
 /// Maximum size of an input file: 32 MiB. Tartan's objects often share a file with much larger objects.
@@ -40,8 +41,16 @@ pub(crate) fn read(paths: &[PathBuf], how: &ReadOptions) -> Result<Vec<Object>, 
 /// # Errors
 /// Fails if any file is invalid. The error covers all invalid files.
 pub(crate) fn read_offline(paths: &[PathBuf]) -> Result<Vec<Object>, BadInput> {
+    Ok(read_with_skipped(paths)?.objects)
+}
+
+/// Reads files as [`read_offline`] does, and also counts the skipped objects.
+///
+/// # Errors
+/// Fails if any file is invalid. The error covers all invalid files.
+pub(crate) fn read_with_skipped(paths: &[PathBuf]) -> Result<Manifest, BadInput> {
     let how = ReadOptions { as_pods: true, ..ReadOptions::default() };
-    read_all(paths, &how).map(|all| all.objects).map_err(|wrong| BadInput::File(wrong.join("\n")))
+    read_all(paths, &how).map_err(|wrong| BadInput::File(wrong.join("\n")))
 }
 
 /// Reads files as [`read_offline`] does, and also keeps every document as written, including those that are not for Tartan.
@@ -98,11 +107,17 @@ fn read_all(paths: &[PathBuf], how: &ReadOptions) -> Result<Manifest, Vec<String
                     for warning in &manifest.warnings {
                         say(format_args!("warning: {warning}"));
                     }
+                    for (kind, count) in manifest.skipped {
+                        *all.skipped.entry(kind).or_default() += count;
+                    }
                     all.objects.extend(manifest.objects);
                     all.documents.extend(manifest.documents);
                 }
                 Err(reason) => wrong.push(reason),
             }
+        }
+        for folder in subfolders(path).unwrap_or_default() {
+            others.push(format!("{}: skipped this subdirectory", folder.display()));
         }
         if is_folder && found == 0 && wrong.is_empty() {
             wrong.push(format!("{}: no objects of a kind that Tartan uses", path.display()));
@@ -111,29 +126,33 @@ fn read_all(paths: &[PathBuf], how: &ReadOptions) -> Result<Manifest, Vec<String
             say(format_args!("{line}"));
         }
     }
-    warn_of_duplicates(&all.objects);
+    wrong.extend(duplicates(&all.objects, how));
+    if how.as_pods {
+        workload::separate_namesakes(&mut all.objects);
+    }
     if wrong.is_empty() { Ok(all) } else { Err(wrong) }
 }
 
-/// Warns if a policy replaces a different one of the same name.
-fn warn_of_duplicates(objects: &[Object]) {
-    let place = |object: &Object| object.source().map(ToString::to_string).unwrap_or_default();
-    let mut seen = BTreeMap::new();
-    for object in
-        objects.iter().filter(|object| matches!(object, Object::NetworkPolicy(_) | Object::Policy(_)))
-    {
+/// Returns an error for each object that would replace a different one of the same name.
+fn duplicates(objects: &[Object], how: &ReadOptions) -> Vec<String> {
+    let place = |object: &Object| object.source().map(|source| format!("{source}: ")).unwrap_or_default();
+    let (mut seen, mut errors) = (BTreeMap::new(), Vec::new());
+    for object in objects {
+        // Workloads of several kinds can have one name, and a machine can have Kubernetes' Node and Calico's.
+        if how.as_pods && matches!(object, Object::Pod(_) | Object::Node(_)) {
+            continue;
+        }
         if let Some(earlier) = seen.insert(object.key(), object)
             && !earlier.eq_ignoring_source(object)
         {
-            say(format_args!(
-                "warning: {}: {} {} replaces a different one at {}; rename one of them",
-                place(object),
-                object.kind(),
-                object.name(),
-                place(earlier)
+            let earlier = earlier.source().map_or("an earlier place".into(), ToString::to_string);
+            let (place, kind, name) = (place(object), object.kind(), object.name());
+            errors.push(format!(
+                "{place}{kind} {name} differs from the one at {earlier}; rename or remove one of them"
             ));
         }
     }
+    errors
 }
 
 fn parse(path: &Path, how: &ReadOptions) -> Result<(String, Manifest), String> {
@@ -159,11 +178,41 @@ fn sources(path: &Path) -> Vec<Result<PathBuf, String>> {
 fn in_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
     let wanted = |path: &PathBuf| {
-        path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json") && !path.is_dir()
+        let end = path.extension().unwrap_or_default();
+        ["yaml", "yml", "json"].iter().any(|known| end.eq_ignore_ascii_case(known)) && !path.is_dir()
     };
     let mut files: Vec<PathBuf> = entries.iter().map(fs::DirEntry::path).filter(wanted).collect();
     files.sort();
     Ok(files)
+}
+
+/// Returns a directory's subdirectories, except hidden ones and symbolic links.
+fn subfolders(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() && !entry.file_name().as_encoded_bytes().starts_with(b".") {
+            found.push(entry.path());
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Returns the contents of the manifests in all subdirectories of a path, which commands do not read, by relative path.
+///
+/// # Errors
+/// Fails if a directory or file cannot be read.
+pub(crate) fn nested(path: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let mut folders = if path.is_dir() { subfolders(path)? } else { Vec::new() };
+    let mut found = BTreeMap::new();
+    while let Some(folder) = folders.pop() {
+        folders.extend(subfolders(&folder)?);
+        for file in in_folder(&folder)? {
+            found.insert(file.strip_prefix(path).unwrap_or(&file).to_owned(), fs::read(&file)?);
+        }
+    }
+    Ok(found)
 }
 
 /// Reads a file in UTF-8 or UTF-16, or standard input for `-`. Returns the name to use in messages, and the text.

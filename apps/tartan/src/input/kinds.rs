@@ -9,7 +9,9 @@ const USE_AUTHORIZATION: &str =
 
 /// Kinds that restrict traffic in other products: the suffix of the API group, the suffix of the kind, and advice on what to
 /// use instead.
-const RESTRICTING: [(&str, &str, &str); 7] = [
+const RESTRICTING: [(&str, &str, &str); 8] = [
+    // The API of Calico 2.
+    ("", "policy", USE_POLICY),
     ("", "NetworkPolicy", USE_POLICY),
     ("cilium.io", "EgressGatewayPolicy", USE_POLICY),
     ("projectcalico.org", "Policy", USE_POLICY),
@@ -34,6 +36,15 @@ pub(crate) fn replacement(api_version: Option<&str>, kind: &str) -> Option<&'sta
     let group = group(api_version.unwrap_or_default());
     let fits = |(of, end, _): &&(&str, &str, &str)| group.ends_with(of) && kind.ends_with(end);
     RESTRICTING.iter().find(fits).map(|(.., advice)| *advice)
+}
+
+/// Returns the argument of `tartan import` that converts another product's network settings of this kind.
+pub(crate) fn importer(api_version: Option<&str>, kind: &str) -> Option<&'static str> {
+    match (group(api_version?), kind) {
+        ("operator.tigera.io", "Installation") => Some("calico"),
+        ("metallb.io", _) => Some("metallb"),
+        _ => None,
+    }
 }
 
 /// Returns the known kind that an unknown kind is probably a misspelling of. Both the name and the API group must equal those

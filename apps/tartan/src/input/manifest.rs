@@ -9,15 +9,16 @@ use serde_json::Value;
 use tartan_model::Name;
 use tartan_objects::calico::{self, Diagnostic};
 use tartan_objects::meta::Source;
-use tartan_objects::object::{
-    self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind, PolicyObjectKind,
-};
+use tartan_objects::object::{self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind};
 
 use crate::input::items::{self, Part};
 use crate::input::kinds;
 use crate::input::listed_node;
+use crate::input::misspelled;
 use crate::input::workload;
 
+/// The words after the kind of a skipped workload to which policies do not apply.
+pub(crate) const WITH_HOST_NETWORK: &str = "with hostNetwork";
 /// Maximum nesting depth of lists.
 const MAX_DEPTH: u8 = 8;
 
@@ -46,7 +47,7 @@ pub(crate) struct Manifest {
     pub(crate) objects: Vec<Object>,
     /// Number of skipped objects, by kind.
     pub(crate) skipped: BTreeMap<String, usize>,
-    /// Warnings about keys and kinds that have no effect, each with its position and advice.
+    /// Warnings about keys that have no effect, each with its position and advice.
     pub(crate) warnings: Vec<String>,
     /// Every document as written, with one entry for each list item. Filled only if [`ReadOptions::keeps_documents`] is set.
     pub(crate) documents: Vec<(Value, Source)>,
@@ -150,10 +151,15 @@ impl Manifest {
                 return several.try_for_each(|value| self.add(file, &value, how, depth + 1));
             }
         };
-        let head: Head = object::from_yaml(&part.text)
-            .unwrap_or_else(|_| Head { kind: written_kind(&part.text), ..Head::default() });
+        let head: Head = match object::from_yaml(&part.text) {
+            Ok(head) => head,
+            Err(_) => Head { kind: written_kind(&part.text), ..Head::default() },
+        };
         if let Some(items) = head.items(&part.text) {
             let items = items.map_err(|error| located(file, part, &error))?;
+            if items.is_empty() {
+                check_keys(file, part, "List")?;
+            }
             self.has_list = true;
             let mut items = items.iter().map(|item| head.name_kind(item.shifted_by(part.offset)));
             return items.try_for_each(|item| self.add(file, &item, how, depth + 1));
@@ -178,18 +184,21 @@ impl Manifest {
             self.documents.extend(value.ok().map(|value| (value, Source::new(file, first))));
         }
         let has_kind = !head.kind.as_deref().unwrap_or_default().is_empty();
-        if !has_kind && depth == 0 && (how.in_folder || how.keeps_documents) && !how.strict {
+        // A Chart.yaml has an API version, but only an object also has metadata.
+        let is_object = head.api_version.is_some() && head.metadata.is_some();
+        if !has_kind && !is_object && depth == 0 && (how.in_folder || how.keeps_documents) && !how.strict {
             *self.skipped.entry("document without a kind".into()).or_default() += 1;
             return Ok(());
         }
         let kind = head.kind.as_deref().unwrap_or_default();
         if let Some(pod) = how.as_pods.then(|| workload::pod(kind, &part.text)).flatten() {
             let pod = pod.map_err(|error| located(file, part, &error))?;
+            check_keys(file, part, kind)?;
             match pod {
                 Some(pod) => {
                     self.objects.push(Object::Pod(pod).from_source(Some(Source::new(file, first))));
                 }
-                None => *self.skipped.entry(format!("{kind} with hostNetwork")).or_default() += 1,
+                None => *self.skipped.entry(format!("{kind} {WITH_HOST_NETWORK}")).or_default() += 1,
             }
             return Ok(());
         }
@@ -202,35 +211,23 @@ impl Manifest {
         }
         head.check_spelling(file, first)?;
         if !how.strict && head.is_foreign() {
-            if let Some(advice) = kinds::replacement(version, kind) {
-                self.warnings.push(format!("{file}:{first}: {} is not enforced: {advice}", head.full_kind()));
+            // `lint` reports such a policy as a finding.
+            if let Some(advice) = kinds::replacement(version, kind).filter(|_| !how.keeps_documents) {
+                return Err(format!(
+                    "{file}:{first}: Tartan does not enforce {}: {advice}",
+                    head.full_kind()
+                ));
             }
-            if kind == "Installation"
-                && version.is_some_and(|version| version.starts_with("operator.tigera.io/"))
-            {
-                let advice = "convert it to a ClusterNetwork with `tartan import calico`";
-                self.warnings.push(format!("{file}:{first}: Installation has no effect: {advice}"));
-            }
-            if version.is_some_and(|version| version.starts_with("metallb.io/")) && !how.as_pods {
-                let advice = "convert it with `tartan import metallb`";
-                self.warnings
-                    .push(format!("{file}:{first}: MetalLB's {} has no effect: {advice}", short(kind)));
+            if let Some(product) = kinds::importer(version, kind).filter(|_| !how.as_pods) {
+                return Err(format!(
+                    "{file}:{first}: {} has no effect: convert it with `tartan import {product}`",
+                    short(kind)
+                ));
             }
             *self.skipped.entry(head.full_kind()).or_default() += 1;
             return Ok(());
         }
-        super::misspelled::check(kind, &part.text).map_err(|reason| format!("{file}:{first}: {reason}"))?;
-        let objects = match objects_of(file, part, &head, how) {
-            // An invalid Service is only a warning: only policies that name a Service need it, and application manifests often
-            // contain partial Services, such as patches.
-            Err(reason) if !how.strict && head.is_service() => {
-                self.warnings.push(format!("{reason}; skipped this Service"));
-                *self.skipped.entry("Service".into()).or_default() += 1;
-                return Ok(());
-            }
-            other => other?,
-        };
-        for mut object in objects {
+        for mut object in objects_of(file, part, &head, how)? {
             if let (Object::Node(node), true) = (&mut object, how.as_pods) {
                 node.spec.addresses = listed_node::addresses(&part.text);
             }
@@ -244,8 +241,16 @@ impl Manifest {
     }
 }
 
+fn check_keys(file: &str, part: &Part<'_>, kind: &str) -> Result<(), String> {
+    misspelled::check(kind, &part.text)
+        .map_err(|it| format!("{file}:{}: {}", part.offset + it.offset + 1, it.message))
+}
+
 /// Parses the objects in a part whose kind Tartan uses.
 fn objects_of(file: &str, part: &Part<'_>, head: &Head, how: &ReadOptions) -> Result<Vec<Object>, String> {
+    if !head.is_foreign() {
+        check_keys(file, part, head.kind.as_deref().unwrap_or_default())?;
+    }
     let objects = object::parse(file, &part.text).map_err(|error| {
         let error = match error {
             ObjectError::Text { file, line, column, .. } if has_placeholder(&part.text, line) => {
@@ -288,6 +293,9 @@ impl Head {
     /// Fails if the kind is unknown, and probably a misspelling of a known one.
     fn check_spelling(&self, file: &str, line: u64) -> Result<(), String> {
         let (version, kind) = (self.api_version.as_deref(), self.kind.as_deref().unwrap_or_default());
+        if self.items.is_some() && strsim::osa_distance(&kind.to_ascii_lowercase(), "list") <= 1 {
+            return Err(format!("{file}:{line}: there is no kind {}; did you mean List?", short(kind)));
+        }
         let Some(meant) = self.is_foreign().then(|| kinds::misspelling_of(version, kind)).flatten() else {
             return Ok(());
         };
@@ -303,12 +311,6 @@ impl Head {
     fn is_foreign(&self) -> bool {
         let Some(kind) = self.kind.as_deref().filter(|kind| !kind.is_empty()) else { return false };
         ObjectKind::of(self.api_version.as_deref(), kind).is_none()
-    }
-
-    fn is_service(&self) -> bool {
-        let kind = self.kind.as_deref().unwrap_or_default();
-        ObjectKind::of(self.api_version.as_deref(), kind)
-            == Some(ObjectKind::Policy(PolicyObjectKind::Service))
     }
 
     /// Returns the kind for messages, followed by its `apiVersion` if Tartan has a kind with the same name.
@@ -330,9 +332,11 @@ fn has_placeholder(text: &str, line: u64) -> bool {
     line.is_some_and(|line| line.contains("{{"))
 }
 
-/// Returns the value of the `kind:` line, for text that is not valid YAML, such as a template.
+/// Returns the value of the `kind:` line, for text that is not valid YAML, such as a template. If a missing `---` has joined
+/// several objects, a kind of Tartan's wins, so that the text is refused and not skipped.
 fn written_kind(text: &str) -> Option<String> {
-    text.lines().find_map(|line| Some(line.strip_prefix("kind:")?.trim().to_owned()))
+    let kinds = text.lines().filter_map(|line| Some(line.strip_prefix("kind:")?.trim()));
+    kinds.min_by_key(|kind| known(kind).is_none()).map(str::to_owned)
 }
 
 /// Returns Tartan's kind with this name, if there is one.
@@ -445,25 +449,20 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_service_does_not_block_policies() {
-        let patch =
-            "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {ports: [{nodePort: 30080}]}\n";
-        let template = "apiVersion: v1\nkind: Service\nmetadata: {name: {{ .Release.Name }}}\n";
-        let elsewhere = "apiVersion: v1\nkind: Service\nmetadata: {name: web, namespace: bar}\n";
-        let shop = ReadOptions { namespace: Some("shop".parse().unwrap()), ..ReadOptions::default() };
-        for service in [patch, template, elsewhere] {
-            let text = format!("{service}---\n{POLICY}");
-            let manifest = read("a.yaml", &text, &shop).unwrap();
-            assert_eq!(
-                (manifest.objects.len(), counted(&manifest.skipped)),
-                (1, "Service".into()),
-                "{service}"
-            );
-            assert!(manifest.warnings[0].ends_with("; skipped this Service"), "{:?}", manifest.warnings);
-            assert!(
-                read("a.yaml", &text, &ReadOptions { strict: true, ..shop.clone() }).is_err(),
-                "{service}"
-            );
+    fn an_invalid_service_beside_a_valid_object_is_an_error() {
+        let service =
+            "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {ports: [{port: eighty}]}\n";
+        let refused = loose(&format!("{POLICY}---\n{service}")).unwrap_err();
+        assert!(refused.starts_with("a.yaml:9:"), "{refused}");
+    }
+
+    #[test]
+    fn policies_and_settings_of_other_products_are_errors() {
+        for (version, kind) in
+            [("cilium.io/v2", "CiliumNetworkPolicy"), ("metallb.io/v1beta1", "IPAddressPool")]
+        {
+            let refused = loose(&format!("{POLICY}---\napiVersion: {version}\nkind: {kind}\n")).unwrap_err();
+            assert!(refused.starts_with("a.yaml:6: ") && refused.contains(kind), "{refused}");
         }
     }
 
@@ -486,12 +485,12 @@ mod tests {
 
     #[test]
     fn kinds_of_other_groups_and_templates_are_skipped() {
-        let cilium = POLICY.replace("networking.k8s.io/v1", "cilium.io/v2");
+        let knative = "apiVersion: serving.knative.dev/v1\nkind: Service\n";
         let template = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: {{ .Release.Name }}}\n";
-        let text = format!("{cilium}---\n{template}---\n{POLICY}");
+        let text = format!("{knative}---\n{template}---\n{POLICY}");
         let manifest = read("a.yaml", &text, &ReadOptions::default()).unwrap();
         assert_eq!(manifest.objects.len(), 1);
-        assert_eq!(counted(&manifest.skipped), "ConfigMap, NetworkPolicy of cilium.io/v2");
+        assert_eq!(counted(&manifest.skipped), "ConfigMap, Service of serving.knative.dev/v1");
         assert!(loose("replicas: 3\n").is_err());
         let folder = ReadOptions { in_folder: true, ..ReadOptions::default() };
         assert_eq!(names("replicas: 3\n", &folder), Ok(Vec::new()));

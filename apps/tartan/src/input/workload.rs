@@ -1,17 +1,29 @@
 //! Converts workloads, such as Deployments, to pods. Each workload becomes one pod with the workload's name.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 use serde_saphyr::Error;
 use tartan_model::Name;
 use tartan_objects::core_v1::{Container, CoreVersion, InitContainer, Pod, PodKind, PodSpec, PodStatus};
 use tartan_objects::label::Labels;
 use tartan_objects::meta::ObjectMeta;
-use tartan_objects::object;
+use tartan_objects::object::{self, Object};
 use tartan_objects::policy::Parts;
 
 /// Kinds that have a pod template.
-const KINDS: [&str; 7] =
-    ["Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "ReplicationController", "Job", "CronJob"];
+const KINDS: [&str; 10] = [
+    "Deployment",
+    "StatefulSet",
+    "DaemonSet",
+    "ReplicaSet",
+    "ReplicationController",
+    "Job",
+    "CronJob",
+    "Rollout",
+    "DeploymentConfig",
+    "CloneSet",
+];
 /// Service account of pods that do not specify one (Kubernetes documentation, "Service Accounts").
 const ACCOUNT: &str = "default";
 
@@ -74,6 +86,26 @@ pub(crate) fn pod(kind: &str, text: &str) -> Option<Result<Option<Pod>, Error>> 
     KINDS.contains(&kind).then(|| read().map(Workload::pod))
 }
 
+/// Appends a number to the name of each pod that differs from an earlier one of that name. Workloads of different kinds can
+/// have one name.
+pub(crate) fn separate_namesakes(objects: &mut [Object]) {
+    let mut seen: BTreeMap<String, Vec<Object>> = BTreeMap::new();
+    for object in objects.iter_mut().filter(|object| matches!(object, Object::Pod(_))) {
+        let namesakes = seen.entry(object.name()).or_default();
+        let index =
+            namesakes.iter().position(|other| other.eq_ignoring_source(object)).unwrap_or(namesakes.len());
+        if index == namesakes.len() {
+            namesakes.push(object.clone());
+        }
+        if let Object::Pod(pod) = object
+            && index > 0
+            && let Ok(name) = format!("{}.{}", pod.metadata.name, index + 1).parse()
+        {
+            pod.metadata.name = name;
+        }
+    }
+}
+
 impl Workload {
     fn pod(self) -> Option<Pod> {
         let Workload { mut metadata, spec } = self;
@@ -85,7 +117,7 @@ impl Workload {
         metadata.labels = of_pod.and_then(|of_pod| of_pod.labels).unwrap_or_default();
         let service_account_name = service_account_name.or_else(|| ACCOUNT.parse().ok());
         let spec = PodSpec { containers, init_containers, service_account_name };
-        let status = PodStatus::default();
+        let status = PodStatus { is_template: true, ..PodStatus::default() };
         let pod = Pod { api_version: CoreVersion::V1, kind: PodKind::Pod, metadata, spec, status };
         (host_network != Some(true)).then_some(pod)
     }

@@ -128,7 +128,7 @@ fn an_installation_is_enough() {
         report.ends_with("ports to open between nodes: 4790/udp (VXLAN), ICMP echo (probes)\n"),
         "{report}"
     );
-    assert!(reading("policy lint -f -", &installation).stderr.contains("tartan import calico"));
+    assert!(reading("apply -f -", &installation).stderr.contains("tartan import calico"));
 }
 
 #[test]

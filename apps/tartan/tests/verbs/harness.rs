@@ -236,7 +236,7 @@ fn answer(request: &Request, healthy: bool) -> Value {
         Request::Nodes => json!([
             {"name": "n1", "id": "0123456789abcdef0123456789abcdef", "addresses": ["192.0.2.1/24", "fd00::1/64"],
              "alive": true, "this": true, "blocks": ["10.244.1.0/24"], "labels": {"rack": "r1", "site": "x"},
-             "knows": 1},
+             "knows": tartan_model::KNOWN_KINDS},
             {"name": "node-2.example", "id": "1123456789abcdef0123456789abcdef", "addresses": ["192.0.2.2/24"],
              "alive": false, "this": false, "blocks": []},
         ]),
@@ -342,7 +342,7 @@ fn answer(request: &Request, healthy: bool) -> Value {
                       "index": 2, "source": {"file": "web.yaml", "line": 7}}},
         ]),
         Request::GroupsLeftOut => json!(0),
-        Request::Unmatched { .. } | Request::Confirm => json!([]),
+        Request::Unmatched { .. } | Request::Outages { .. } | Request::Confirm => json!([]),
         Request::Graph => json!([
             {"from": {"names": ["shop/web"], "count": 1}, "to": {"names": ["shop/db"], "count": 1}, "protocol": "tcp",
              "ports": ["5432"]},

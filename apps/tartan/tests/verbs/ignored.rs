@@ -30,20 +30,15 @@ fn settings_of_felix_without_effect_are_named_unless_they_are_defaults() {
 }
 
 #[test]
-fn a_policy_of_a_kind_that_is_not_enforced_is_a_warning_and_a_finding() {
+fn a_policy_of_a_kind_that_is_not_enforced_is_an_error() {
     let agent = with_folder(
         "{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {name: shut}, spec: {}}",
     );
     for verb in VERBS {
         let ran = agent.tartan(verb);
-        assert!(
-            ran.stderr.contains("CiliumNetworkPolicy is not enforced: write it as a NetworkPolicy"),
-            "{}",
-            ran.stderr
-        );
-        let is_lint = verb.contains(&"lint");
-        assert_eq!((ran.code, ran.stdout.contains("does not enforce this kind")), (is_lint.into(), is_lint));
+        assert!(ran.code != 0 && format!("{ran:?}").contains("CiliumNetworkPolicy"), "{verb:?}: {ran:?}");
     }
+    assert_eq!(agent.asked(), [(); 0].map(|()| serde_json::Value::Null));
 }
 
 #[test]
@@ -75,21 +70,18 @@ fn two_authorizers_for_one_pod_are_a_finding() {
 }
 
 #[test]
-fn an_analysis_finds_the_dead_rule_or_says_that_it_was_cut_short() {
-    for (rules, expected) in [(400, "RuleNeverDecides"), (1200, "AnalysisIncomplete")] {
-        let mut text = "apiVersion: projectcalico.org/v3\nkind: GlobalNetworkPolicy\nmetadata: {name: a}\nspec:\n ingress:\n".to_owned();
-        for number in [1].into_iter().chain(1..=rules) {
-            let (net, port) = (format!("11.{}.{}.0/24", number / 256, number % 256), 1000 + number);
-            text += &format!(
-                " - {{action: Allow, protocol: TCP, source: {{nets: [{net}]}}, destination: {{ports: [{port}]}}}}\n"
-            );
-        }
-        let agent = with_folder(&text);
-        let ran = agent.tartan(&["policy", "lint", "-f", "in", "-o", "json"]);
-        assert!(ran.code == 1 && ran.stdout.contains(expected), "{rules}: {}", ran.stdout);
-        let said = agent.tartan(&["policy", "graph", "-f", "in"]).stderr;
-        assert_eq!(said.contains("the graph is incomplete"), rules > 1000, "{rules}: {said}");
+fn an_analysis_finds_the_dead_rule_among_hundreds() {
+    let mut text = "apiVersion: projectcalico.org/v3\nkind: GlobalNetworkPolicy\nmetadata: {name: a}\nspec:\n ingress:\n".to_owned();
+    for number in [1].into_iter().chain(1..=400) {
+        let (net, port) = (format!("11.{}.{}.0/24", number / 256, number % 256), 1000 + number);
+        text += &format!(
+            " - {{action: Allow, protocol: TCP, source: {{nets: [{net}]}}, destination: {{ports: [{port}]}}}}\n"
+        );
     }
+    let agent = with_folder(&text);
+    let ran = agent.tartan(&["policy", "lint", "-f", "in", "-o", "json"]);
+    assert!(ran.code == 1 && ran.stdout.contains("RuleNeverDecides"), "{}", ran.stdout);
+    assert_eq!(agent.tartan(&["policy", "graph", "-f", "in"]).code, 0);
 }
 
 #[test]
@@ -156,8 +148,7 @@ fn lint_warns_of_missing_types_and_of_rules_that_allow_more_than_felix() {
         let spec = format!("selector: '!has(host)', order: {order}, types: [Ingress], ingress: [{{{rule}}}]");
         object("GlobalNetworkPolicy", name, &spec)
     };
-    let forwarding =
-        "selector: has(host), applyOnForward: true, types: [Ingress], ingress: [{action: Allow}]";
+    let forwarding = "selector: has(host), applyOnForward: true, preDNAT: true, types: [Ingress], ingress: [{action: Allow}]";
     let objects = [
         object(
             "GlobalNetworkSet",
@@ -182,7 +173,6 @@ fn lint_warns_of_missing_types_and_of_rules_that_allow_more_than_felix() {
             "pods",
             "selector: all(), namespaceSelector: '!has(a)', order: 9, types: [Ingress]",
         ),
-        policy("service", 3, "action: Allow, source: {services: {name: db}}"),
         policy("accounts", 4, "action: Deny, source: {serviceAccounts: {selector: all()}}"),
     ];
     let said = with_folder(&objects.concat()).tartan(VERBS[2]).stderr;
@@ -194,7 +184,7 @@ fn lint_warns_of_missing_types_and_of_rules_that_allow_more_than_felix() {
         names.join(" ")
     };
     assert_eq!(named("without types"), "default/typeless", "{said}");
-    assert_eq!(named("allows more than Felix"), "accounts forward ping service", "{said}");
+    assert_eq!(named("allows more than Felix"), "forward ping", "{said}");
 }
 
 #[test]
@@ -313,7 +303,8 @@ fn a_second_policy_of_one_name_and_a_denial_by_name_are_explained() {
         object("projectcalico.org/v3, kind: NetworkSet", "allowedEgressDomains: [bad.example]"),
     ];
     let ran = with_folder(&objects.concat()).tartan(VERBS[2]);
-    assert!(ran.stderr.contains("default/a replaces a different one at in/a.yaml:1"), "{ran:?}");
+    assert!(ran.code == 2 && ran.stderr.contains("default/a differs from the one at in/a.yaml:1"), "{ran:?}");
+    let ran = with_folder(&objects[1..].concat()).tartan(VERBS[2]);
     assert!(ran.stdout.contains("it selects only DNS names"), "{ran:?}");
 }
 

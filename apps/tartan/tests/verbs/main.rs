@@ -8,6 +8,7 @@ mod check;
 mod guide;
 mod harness;
 mod ignored;
+mod incomplete;
 mod kubectl;
 mod mesh;
 mod objects;
@@ -226,8 +227,8 @@ fn routes_as_a_table() {
 fn objects_as_a_table_and_as_yaml() {
     insta::assert_snapshot!(shown(&["get", "clusternetworks"]), @r"
         NAME      POOLS           PATHS   ATTACHMENT   VNI   MTU    PRESET    POLICY   ENCRYPTION
-        default   10.244.0.0/16   vxlan   bridge       1     auto   flannel   no       off
-        blue      10.244.0.0/16   vxlan   bridge       1     auto   flannel   no       off
+        default   10.244.0.0/16   vxlan   bridge       1     auto   flannel   yes      off
+        blue      10.244.0.0/16   vxlan   bridge       1     auto   flannel   yes      off
         ");
     insta::assert_snapshot!(shown(&["get", "ClusterNetwork", "-o", "yaml"]), @r#"
         apiVersion: tartan.dev/v1alpha1

@@ -167,7 +167,7 @@ fn lint_finds_mesh_settings_that_bypass_the_agent() {
 }
 
 #[test]
-fn expectations_are_tested_up_to_the_first_file_with_a_difference() {
+fn expectations_of_all_files_are_tested() {
     let agent = folders();
     let good = "- {from: shop/web, to: 'shop/db-0:5432', verdict: allow}\n\
                 - {from: 203.0.113.7, to: 'shop/db-0:5432', verdict: deny}\n";
@@ -184,6 +184,8 @@ fn expectations_are_tested_up_to_the_first_file_with_a_difference() {
         FROM        TO               PROTOCOL   EXPECTED   FOUND   BY                                  WRITTEN
         shop/web    shop/db-0:5433   tcp        allow      deny    NetworkPolicy shop/db, by default   2.yaml:1
         shop/db-0   shop/web:80      tcp        deny       allow   -                                   2.yaml:2
+        shop/web    shop/db-0:5433   tcp        allow      deny    NetworkPolicy shop/db, by default   3.yaml:1
+        shop/db-0   shop/web:80      tcp        deny       allow   -                                   3.yaml:2
         "#);
     // The policy has no HTTP rules, so it allows all requests.
     let http = "- {from: shop/web, to: 'shop/db-0:5432', http: GET /, verdict: deny}\n";

@@ -7,17 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use tartan_api::flows::{Evaluation, EvaluationQuery};
-use tartan_api::rpc::Failure;
+use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{ConditionRow, EndingConnection, GraphEdge, GraphFocus, LintRow, Plan};
 use tartan_dataplane::Connection;
 use tartan_decide::{Forecast, Update, World, query};
 use tartan_kernel::trim_heap;
-use tartan_objects::object::Object;
+use tartan_objects::object::{Object, PolicyObject, PolicyObjectKind};
 
-use crate::api::{SocketApi, outages};
+use crate::api::{SocketApi, outages, references};
 use crate::event::Inbox;
 use crate::kernel::Needs;
 use crate::query::View;
+use crate::reply::failure;
 
 /// Minimum interval between updates of the metric that counts the connections that staged policies would cut.
 const COUNT_INTERVAL: Duration = Duration::from_secs(60);
@@ -28,8 +29,12 @@ impl SocketApi {
         if objects.is_empty() {
             return self.answer(Needs::PLAN, move |view| view.plan(&objects));
         }
+        if self.cluster.reports_own_pods() {
+            self.drop_unchanged_services(&mut objects);
+        }
         // `plan` must see the addresses and node ports that `apply` would assign.
         let unassigned = self.complete_services(&mut objects).err();
+        let refusal = unassigned.or_else(|| references::check(self.cluster.as_ref(), &objects, &[]).err());
         let differing = self.differing(objects.clone());
         let (needs, members) = (Needs::PLAN.and(Needs::CONNECTIONS), self.members(None));
         let (plan, assumed, (before, connections)) = self.answer(needs, move |view| {
@@ -37,12 +42,48 @@ impl SocketApi {
             Ok((view.steps_to(&assumed.after), assumed, snapshot(view)))
         })?;
         let forecast = Forecast::new(&before, &assumed.after, &connections);
-        let (outages, changes) = (outages::predict(&assumed), assumed.changes.clone());
+        let (mut outages, changes) = (outages::predict(&assumed), assumed.changes.clone());
         drop((before, assumed));
         trim_heap();
-        let Forecast { verdicts, connections, skipped_groups: left_out, mut warnings } = forecast;
-        warnings.extend(unassigned.map(|failure| format!("`tartan apply` would fail: {}", failure.message)));
-        Ok(Plan { verdicts, connections, left_out, changes, outages, objects: differing, warnings, ..plan })
+        let Forecast { verdicts, connections, skipped_groups: left_out, mut not_compared, warnings } =
+            forecast;
+        match refusal {
+            Some(Failure { code: FailureCode::Invalid, message }) => outages.push(outages::refused(&message)),
+            Some(Failure { message, .. }) => {
+                not_compared.push(format!("whether `tartan apply` would succeed: {message}"))
+            }
+            None => {}
+        }
+        let objects = differing;
+        Ok(Plan {
+            verdicts,
+            connections,
+            left_out,
+            not_compared,
+            changes,
+            outages,
+            objects,
+            warnings,
+            ..plan
+        })
+    }
+
+    /// Removes the Services that Kubernetes already has. A change of the others cannot be predicted.
+    fn drop_unchanged_services(&self, objects: &mut Vec<Object>) {
+        let kind = PolicyObjectKind::Service.into();
+        if objects.iter().all(|object| object.kind() != kind) {
+            return;
+        }
+        let mut served = BTreeMap::new();
+        for object in self.cluster.get(kind, None).unwrap_or_default() {
+            if let Object::Policy(PolicyObject::Service(service)) = object {
+                served.insert(service.metadata.object_name(), service.spec);
+            }
+        }
+        objects.retain(|object| {
+            let Object::Policy(PolicyObject::Service(service)) = object else { return true };
+            served.get(&service.metadata.object_name()).is_none_or(|spec| !service.spec.is_served_as(spec))
+        });
     }
 
     /// Names the objects that `apply` would create or change. An object counts as changed if the store cannot be read.
@@ -110,14 +151,10 @@ impl SocketApi {
         Ok(answer)
     }
 
-    /// Returns the number of groups of equivalent pods and addresses that the graph omits because of its size limit.
-    pub(super) fn skipped_groups(&self) -> Result<u64, Failure> {
-        self.ask_world(query::skipped_groups)
-    }
-
     /// Returns the connections that policies allow.
     pub(super) fn graph(&self, focus: Option<GraphFocus>) -> Result<Vec<GraphEdge>, Failure> {
-        self.ask_world(|world| query::allowed_connections(world, focus.as_ref()))
+        let edges = self.ask_world(|world| query::allowed_connections(world, focus.as_ref()))?;
+        edges.map_err(|error| failure(FailureCode::TryAgain, error.to_string()))
     }
 
     /// Returns this node's established connections that staged policies would cut.

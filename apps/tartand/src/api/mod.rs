@@ -7,6 +7,7 @@ mod forecasts;
 mod http;
 mod observer;
 mod outages;
+mod references;
 mod test_packet;
 
 use std::net::{IpAddr, SocketAddr};
@@ -116,7 +117,6 @@ impl SocketApi {
             | Request::Plan { .. }
             | Request::Outages { .. }
             | Request::Unmatched { .. }
-            | Request::GroupsLeftOut
             | Request::Lint
             | Request::Graph
             | Request::GraphOf(_)
@@ -182,7 +182,8 @@ impl SocketApi {
                 Ok(ok(&self.outages(objects)?))
             }
             Request::Unmatched { objects } => Ok(ok(&self.unmatched(objects)?)),
-            Request::GroupsLeftOut => Ok(ok(&self.skipped_groups()?)),
+            // The previous release's command line asks this before `Graph`, which now fails if it is incomplete.
+            Request::GroupsLeftOut => Ok(ok(&0)),
             Request::Lint => Ok(ok(&self.lint()?)),
             Request::Graph => Ok(ok(&self.graph(None)?)),
             Request::GraphOf(focus) => Ok(ok(&self.graph(Some(focus))?)),
@@ -468,7 +469,9 @@ impl SocketApi {
         }
         let has_pools = completed.iter().any(|object| object.kind() == ObjectKind::IpPool);
         let deleted = deleted.iter().filter_map(|(kind, name)| ObjectKey::new(*kind, name));
-        let rows = self.store(completed, deleted.collect())?;
+        let deleted: Vec<ObjectKey> = deleted.collect();
+        references::check(self.cluster.as_ref(), &completed, &deleted)?;
+        let rows = self.store(completed, deleted)?;
         if has_pools {
             for service in
                 self.answer(Needs::NOTHING, |view| Ok(query::waiting_services(view.state.world())))?
@@ -590,6 +593,7 @@ impl SocketApi {
     }
 
     fn delete(&self, kind: ObjectKind, name: String) -> Result<Applied, Failure> {
+        references::check(self.cluster.as_ref(), &[], ObjectKey::new(kind, &name).as_slice())?;
         self.cluster.delete(kind, &name, &|key| self.remembers(key))?;
         Ok(applied(kind, name, Action::Deleted))
     }

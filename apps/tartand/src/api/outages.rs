@@ -23,16 +23,17 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Returns all outages that a change would cause. Takes up to [`TIMEOUT`].
 pub(super) fn predict(assumed: &Prediction) -> Vec<ConditionRow> {
     if let Some(reason) = &assumed.refusal {
-        return vec![ConditionRow {
-            code: "Refused".into(),
-            message: format!("would be refused: {reason}"),
-            count: 1,
-        }];
+        return vec![refused(reason)];
     }
     let mut outages = assumed.outages.clone();
     outages.extend(unmet(&assumed.requirements));
     outages.extend(covered_routes(&assumed.new_pools));
     outages
+}
+
+/// Returns the finding that `tartan apply` would refuse the change.
+pub(super) fn refused(reason: &str) -> ConditionRow {
+    ConditionRow { code: "Refused".into(), message: format!("would be refused: {reason}"), count: 1 }
 }
 
 /// Returns the peers for which no path is known to work, grouped by the reason.

@@ -83,11 +83,13 @@ pub enum ClusterEvent {
     Left(Result<Vec<ReleasedBlock>, String>),
 }
 
-/// Leftovers of other network plugins in Kubernetes, which the agent works around.
+/// Invalid objects and leftovers of other network plugins in Kubernetes, which the agent works around.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KubeFindings {
     /// Error messages for objects that cannot be parsed and that no network uses.
     pub unused_objects: Vec<String>,
+    /// Error messages for policies, and the objects that they refer to, that cannot be parsed.
+    pub unreadable_policies: Vec<String>,
     /// The name of the APIService of Calico's API server, if that server is down.
     pub unavailable_api: Option<String>,
 }

@@ -3,7 +3,7 @@
 use tartan_api::verb::ConditionRow;
 use tartan_decide::{NetworkChange, NodeFacts, Scope, Update, World};
 use tartan_model::{Encryption, HealthState, Names, NodeId};
-use tartan_objects::network::Network;
+use tartan_objects::network::{EgressToNode, Network};
 
 use crate::installation::Installation;
 
@@ -62,9 +62,11 @@ fn missing_protections(old: &Network, new: &Network) -> String {
     let protections = [
         (new.encryption > old.encryption && new.encryption == Encryption::Required, "required encryption"),
         (new.encryption > old.encryption && new.encryption == Encryption::Preferred, "encryption"),
-        (new.policy && !old.policy, "network policy"),
+        (new.enforces_policies() && !old.enforces_policies(), "network policy"),
         (
-            old.policy && new.has_policy_to_node() && !old.has_policy_to_node(),
+            old.enforces_policies()
+                && new.egress_to_node == EgressToNode::Policy
+                && old.egress_to_node != new.egress_to_node,
             "egress policy toward a pod's own node",
         ),
         (new.service_mesh && !old.service_mesh, "policy for HTTP requests"),

@@ -24,6 +24,9 @@ impl Monitored for ClusterSync {
         if out.includes(Severity::Unhealthy) {
             out.extend(runtime_without_network(self, cx));
             refused_objects(&self.admission, out);
+            let policies = self.findings.unreadable_policies.iter();
+            let advice = "it is not enforced as written, so correct or delete it";
+            out.add_each(Code::PolicyNotUnderstood, policies.map(|reason| format!("{reason}; {advice}")));
         }
         if !out.includes(Severity::Warning) {
             return;

@@ -135,6 +135,10 @@ impl Podman {
     /// Records a container's name servers and role, and returns its labels and its other networks.
     fn inspect(&self, key: &AttachmentKey) -> Result<(BTreeMap<String, String>, OtherNetworks), EngineError> {
         let container = self.client.inspect(key.container.as_str())?;
+        let labels = valid_labels(container.labels()).map_err(|error| EngineError::Unsupported {
+            container: key.container.to_string(),
+            reason: error.to_string(),
+        })?;
         let role = self.client.role(&container)?;
         let other_networks = self.client.other_networks(&container)?;
         if role.declares_service() || container.has_health_check() || container.infra_of().is_some() {
@@ -145,7 +149,7 @@ impl Podman {
         }
         let servers = container.name_servers().filter_map(|server| server.parse().ok());
         self.resolvers.set_container(key.container.clone(), servers.collect());
-        Ok((valid_labels(container.labels()), other_networks))
+        Ok((labels, other_networks))
     }
 
     /// Reports Service labels that have no effect, in the background and until there are none.

@@ -53,7 +53,9 @@ impl HealthPublisher {
         let is_changed = is_worse
             || known.len() != summary.conditions.len()
             || self.published.as_ref().is_none_or(|it| {
-                it.has_password != summary.has_password || it.is_only_proxy != summary.is_only_proxy
+                it.has_password != summary.has_password
+                    || it.is_only_proxy != summary.is_only_proxy
+                    || it.lacks_bridge_filter != summary.lacks_bridge_filter
             });
         let is_calm = !is_changed && summary.conditions.is_empty();
         let pause = if is_calm { INTERVAL } else { SHORT_INTERVAL };

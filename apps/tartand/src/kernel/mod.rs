@@ -194,8 +194,8 @@ impl<K: NodeKernel> KernelSync<K> {
         if needs.kernel {
             self.view.rows.read_sysctls(&mut self.kernel);
             self.view.is_guarded_by_programs = self.kernel.is_guarded_by_programs();
-            self.view.filters_bridged_packets = self.kernel.filters_bridged_packets();
         }
+        self.view.filters_bridged_packets = self.kernel.filters_bridged_packets();
         if needs.kernel || needs.denials {
             self.view.fast_path.refresh(&self.kernel, needs.foreign_rules == Freshness::Now, now);
         }

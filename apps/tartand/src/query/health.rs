@@ -43,7 +43,15 @@ impl<'a> ClusterHealth<'a> {
         conditions.sort_by_key(|it| (!it.is_unhealthy, it.cuts.as_ref().is_none_or(|cuts| cuts.is_probed)));
         let has_password = view.installation.has_password();
         let is_only_proxy = query::is_only_proxy(view.state.world());
-        HealthSummary { conditions, has_password, is_only_proxy, omits_degradations: false }.truncated()
+        let lacks_bridge_filter = !view.kernel.filters_bridged_packets();
+        HealthSummary {
+            conditions,
+            has_password,
+            is_only_proxy,
+            lacks_bridge_filter,
+            omits_degradations: false,
+        }
+        .truncated()
     }
 
     /// Returns the first peers whose degradations `tartan status` needs. A peer that has no path to this node does not

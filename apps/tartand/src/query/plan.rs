@@ -36,6 +36,14 @@ impl View<'_> {
         Ok(self.steps_to(&self.predict(objects, None)?.after))
     }
 
+    /// Returns the conflict with the cluster for which `apply` refuses these objects, if any.
+    ///
+    /// # Errors
+    /// Fails if a network is invalid.
+    pub fn refusal(&self, objects: &[Object]) -> Result<Option<String>, Failure> {
+        Ok(NetworkProposal::new(objects)?.conflict(self))
+    }
+
     /// Applies these objects to a copy of the cluster's state, and returns the copy with the predicted effects.
     pub(crate) fn predict(
         &self,
@@ -60,7 +68,7 @@ impl View<'_> {
             sleeve_port: self.installation.sleeve_port(),
         };
         Ok(Prediction {
-            refusal: NetworkProposal::new(objects)?.conflict(self),
+            refusal: self.refusal(objects)?,
             changes: [change.settings(), query::source_changes(self.state.world(), &world)].concat(),
             outages: change.outages(),
             requirements: change.requirements(),

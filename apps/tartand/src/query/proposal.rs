@@ -1,4 +1,4 @@
-//! Checks networks, pools and egress gateways for conflicts with the cluster before they are written.
+//! Checks networks, pools, egress gateways and the first policy for conflicts with the cluster before they are written.
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::query;
@@ -16,6 +16,7 @@ pub(crate) struct NetworkProposal {
     networks: Vec<Network>,
     pools: Vec<IpPool>,
     gateways: Vec<EgressGateway>,
+    has_policy: bool,
 }
 
 impl NetworkProposal {
@@ -25,6 +26,7 @@ impl NetworkProposal {
         for object in objects {
             let invalid =
                 |error| failure(FailureCode::Invalid, format!("ClusterNetwork {}: {error}", object.name()));
+            proposal.has_policy |= object.kind().is_network_policy();
             match object {
                 Object::ClusterNetwork(network) => {
                     network.spec.check_retired_values().map_err(invalid)?;
@@ -39,15 +41,24 @@ impl NetworkProposal {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.networks.is_empty() && self.pools.is_empty() && self.gateways.is_empty()
+        self.networks.is_empty() && self.pools.is_empty() && self.gateways.is_empty() && !self.has_policy
     }
 
     /// Describes a conflict between the proposal and the cluster's nodes or other networks, if there is one.
     pub(crate) fn conflict(&self, view: &View<'_>) -> Option<String> {
-        if let Some(conflict) = query::gateway_conflict(view.state.world(), &self.gateways) {
+        let (world, lacks_bridge_filter) = (view.state.world(), !view.kernel.filters_bridged_packets());
+        if let Some(obstacle) =
+            query::enforcement_obstacle(world, &self.networks, self.has_policy, lacks_bridge_filter)
+        {
+            return Some(obstacle);
+        }
+        if self.networks.is_empty() && self.pools.is_empty() && self.gateways.is_empty() {
+            return None;
+        }
+        if let Some(conflict) = query::gateway_conflict(world, &self.gateways) {
             return Some(conflict);
         }
-        let (network, conflict) = query::conflicts(view.state.world(), &self.networks, &self.pools)?;
+        let (network, conflict) = query::conflicts(world, &self.networks, &self.pools)?;
         Some(format!("ClusterNetwork {network}: {conflict}"))
     }
 }

@@ -4,11 +4,11 @@ use tartan_decide::World;
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKind};
 
-/// Returns true if an object can affect this node's conditions. That excludes Namespaces, Pods, ServiceAccounts and
-/// Kubernetes NetworkPolicies.
+/// Returns true if an object can affect this node's conditions. That excludes Namespaces, Pods and ServiceAccounts.
 pub(crate) fn affects_conditions(object: &Object) -> bool {
     let kind = object.kind();
-    matches!(kind, ObjectKind::Policy(_)) || !kind.is_namespaced() && kind != ObjectKind::Namespace
+    matches!(kind, ObjectKind::Policy(_) | ObjectKind::NetworkPolicy)
+        || !kind.is_namespaced() && kind != ObjectKind::Namespace
 }
 
 /// Returns true if `world` has this version of an object. Always false for kinds that [`affects_conditions`] excludes.
@@ -16,10 +16,15 @@ pub(crate) fn is_current(world: &World, object: &Object) -> bool {
     match object {
         Object::ClusterNetwork(it) => {
             let known = world.networks.get(&it.metadata.name).zip(it.resolve().ok());
-            known.is_some_and(|(known, written)| *known == with_ip_pools(written, known))
+            known.is_some_and(|(known, mut written)| {
+                written.policy |= written.policy_on_demand && known.policy;
+                *known == with_ip_pools(written, known)
+            })
         }
         Object::Policy(it) => world.policy.object(it.kind(), &it.name()).is_some_and(|known| **known == *it),
-        Object::NetworkPolicy(_) | Object::Namespace(_) | Object::Pod(_) | Object::ServiceAccount(_) => false,
+        // Conditions depend only on whether any policy exists.
+        Object::NetworkPolicy(_) => world.policy.has_policies(),
+        Object::Namespace(_) | Object::Pod(_) | Object::ServiceAccount(_) => false,
         _ => world.objects.get(&object.key()) == Some(object),
     }
 }

@@ -178,8 +178,10 @@ impl FrontendRules<'_> {
         let FrontendSets { endpoints, affinities, local_endpoints, local_affinities, .. } = self.sets;
         let mut chains = self.balance("", endpoints, affinities);
         chains.extend(self.balance("local_", local_endpoints, local_affinities));
-        chains
-            .extend([self.select(), self.learn(), self.source()].map(|chain| in_family(self.family, chain)));
+        chains.extend(
+            [self.select(), self.learn(), self.hairpin(), self.source()]
+                .map(|chain| in_family(self.family, chain)),
+        );
         chains
     }
 
@@ -267,6 +269,14 @@ impl FrontendRules<'_> {
         Chain::new(self.name("learn"), rules)
     }
 
+    /// Returns the chain that hides a pod's address when the pod reaches itself.
+    fn hairpin(&self) -> Chain {
+        let family = self.family;
+        let sources = sets::HAIRPIN_SOURCES[family].name.clone();
+        let translate = Statement::TranslateSource(family, sources, vec![Source(family)]);
+        Chain::new(self.name("hairpin"), vec![vec![translate], vec![goto("leave")]])
+    }
+
     /// Returns the chain that masquerades a connection, unless its replies are certain to pass this node.
     fn source(&self) -> Chain {
         let family = self.family;
@@ -274,7 +284,7 @@ impl FrontendRules<'_> {
             self.remember(jump).iter().flat_map(|rule| for_each_protocol(rule)).collect();
         rules.push(vec![
             sets::LOCAL_PODS[family].contains([Source(family), Destination(family)]),
-            goto("leave"),
+            goto(self.name("hairpin")),
         ]);
         rules
             .extend(for_each_protocol(&[self.sets.masqueraded.contains(self.original_key()), goto("leave")]));

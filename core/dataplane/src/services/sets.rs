@@ -31,6 +31,10 @@ pub(super) static SOURCES: ByFamily =
 pub(super) static REMOTE_NODES: ByFamily =
     by_family!("remote_nodes", |name, F| Set::new(name, &[Address(F)]));
 
+/// The source addresses with which pods reach themselves, if they have no route to the node's addresses.
+pub(super) static HAIRPIN_SOURCES: ByFamily =
+    by_family!("hairpin_sources", |name, F| Set::new(name, &[Address(F)]).with(Data::Values(&[Address(F)])));
+
 // Each element of these sets is paired with itself.
 pub(super) static LOCAL_PODS: ByFamily = by_family!("local_pods", |name, F| Set::new(name, &[Address(F); 2]));
 pub(super) static POD_RANGES: ByFamily =
@@ -121,5 +125,5 @@ impl FrontendSets {
 pub(super) fn others() -> impl Iterator<Item = &'static Set> {
     let addresses = [&CLIENTS, &CLIENT_PORTS, &OWNED, &RESTRICTED, &SOURCES, &REMOTE_NODES, &LOCAL_PODS];
     let ranges = [&POD_RANGES, &SERVICE_RANGES, &NODE_PORT_RANGES];
-    addresses.into_iter().chain(ranges).flat_map(|sets| &sets.0).chain([&TIMEOUTS])
+    addresses.into_iter().chain(ranges).chain([&HAIRPIN_SOURCES]).flat_map(|sets| &sets.0).chain([&TIMEOUTS])
 }

@@ -16,10 +16,17 @@ pub(super) fn invalidate_local_hosts(world: &mut World) {
     world.policy.invalidate_hosts(world.local.name().as_str());
 }
 
-/// Returns the effects of a changed policy. If no network enforces policies, the node's decision has a warning that
-/// counts them.
-pub(super) fn policy_changed(world: &World) -> Effects {
-    dirty((!world.policy.is_enforced(&world.networks)).then_some(Scope::Node))
+/// Returns the effects of a changed policy. The first one turns on network policy where that is on demand. If no network
+/// enforces policies, the node's decision has a warning that counts them.
+pub(super) fn policy_changed(world: &mut World) -> Effects {
+    let mut effects = Effects::default();
+    if world.networks.set_has_policies(world.policy.has_policies()) {
+        effects = super::cluster::recompose_networks(world);
+    }
+    if world.networks.iter().all(|network| !network.policy) {
+        effects.dirty.insert(Scope::Node);
+    }
+    effects
 }
 
 /// Returns true if another network exists, or has blocks.

@@ -10,7 +10,7 @@ use tartan_objects::calico::{
 };
 use tartan_objects::network::{Bgp, Network};
 
-use crate::maps::put;
+use crate::maps::{assign, put};
 use crate::networks::conflict::{conflict_between, internal_conflict, underlay_conflict};
 use crate::networks::pools::{IpPools, UsedPools, first_with_bgp, with_pod_cidrs};
 use crate::{Allocations, Conflict, LocalNode, MAX_POOLS, Objects, Record, Refused};
@@ -27,6 +27,8 @@ pub struct Networks {
     reserved: Vec<Cidr>,
     /// The IPAMConfiguration named `default`.
     ipam_rules: Option<IpamConfigurationSpec>,
+    /// True while any network policy exists.
+    has_policies: bool,
 }
 
 impl Networks {
@@ -185,7 +187,8 @@ impl Networks {
         written.extend(proposed.iter().map(|network| (network.name.clone(), network.clone())));
         let (pools, labels) = (UsedPools::of(pools, &written, local, ipam), local.labels(objects));
         let owner = first_with_bgp(&written).cloned();
-        let compose = |(name, network): (NetworkName, Network)| {
+        let compose = |(name, mut network): (NetworkName, Network)| {
+            network.policy |= network.policy_on_demand && self.has_policies;
             let is_owner = owner.as_ref() == Some(&name);
             let network = if is_owner { pools.apply_to(network, &labels) } else { network };
             (name, with_pod_cidrs(network, local.pod_cidrs()))
@@ -205,6 +208,11 @@ impl Networks {
             Some(network) => self.effective.insert(name.clone(), network),
             None => self.effective.remove(name),
         }
+    }
+
+    /// Records whether any network policy exists. Returns true if that has changed.
+    pub(crate) fn set_has_policies(&mut self, has_policies: bool) -> bool {
+        assign(&mut self.has_policies, has_policies)
     }
 
     pub(crate) fn set_written(&mut self, name: NetworkName, network: Option<Network>) {

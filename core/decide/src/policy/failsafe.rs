@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use tartan_dataplane::policy::{Direction, FailsafeRule};
 use tartan_model::{Cidr, Encryption, Family, Node, NodeName, ObjectName, ProtocolNumber};
-use tartan_objects::calico::{FailsafePort, FelixSpec};
+use tartan_objects::calico::{DEFAULT_INBOUND, DEFAULT_OUTBOUND, FailsafePort, FelixSpec};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_policy::explain::Flow;
 
@@ -24,32 +24,6 @@ const ESP: u8 = 50;
 
 /// DNS resolvers are queried over both UDP and TCP (RFC 7766).
 const DNS_PORT: u16 = 53;
-
-/// Calico's default inbound failsafe ports. A FelixConfiguration can replace them.
-const DEFAULT_INBOUND: [(u8, u16); 9] = [
-    (TCP, 22),
-    (UDP, 68),
-    (TCP, 179),
-    (TCP, 2379),
-    (TCP, 2380),
-    (TCP, 5473),
-    (TCP, 6443),
-    (TCP, 6666),
-    (TCP, 6667),
-];
-
-/// Calico's default outbound failsafe ports. A FelixConfiguration can replace them.
-const DEFAULT_OUTBOUND: [(u8, u16); 9] = [
-    (UDP, 53),
-    (UDP, 67),
-    (TCP, 179),
-    (TCP, 2379),
-    (TCP, 2380),
-    (TCP, 5473),
-    (TCP, 6443),
-    (TCP, 6666),
-    (TCP, 6667),
-];
 
 /// Returns the rules that this node installs: its [`node_rules`], and ICMP with the [`probe_addresses`]. The rules do not
 /// overlap.

@@ -8,7 +8,7 @@ use tartan_model::{AttachmentKey, Cidr, Name, NodeId, ObjectName, PodName, Polic
 use tartan_objects::istio::has_proxy;
 use tartan_objects::label::texts;
 use tartan_objects::network::Network;
-use tartan_objects::object::{PolicyObject, PolicyObjectKind};
+use tartan_objects::object::{ObjectKind, PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 use tartan_policy::form::NamedPort;
@@ -31,6 +31,8 @@ pub struct PolicyState {
     rulebook: Rulebook<EndpointId>,
     /// The Kubernetes NetworkPolicies, kept to report where each was written.
     policies: BTreeMap<PolicyName, Arc<NetworkPolicy>>,
+    /// The number of network policies of the other kinds, including staged ones.
+    other_policies: usize,
     /// The interfaces of each pod whose Pod object can reach this agent. In Kubernetes, that excludes the pods of other nodes.
     by_pod: BTreeMap<PodName, Vec<EndpointId>>,
     ports: Interner<Arc<[NamedPort]>>,
@@ -55,6 +57,7 @@ impl PolicyState {
             local,
             rulebook: Rulebook::default(),
             policies: BTreeMap::new(),
+            other_policies: 0,
             by_pod: BTreeMap::new(),
             ports: Interner::default(),
             aliases: Aliases::default(),
@@ -79,6 +82,11 @@ impl PolicyState {
 
     pub fn object(&self, kind: PolicyObjectKind, name: &ObjectName) -> Option<&Arc<PolicyObject>> {
         self.rulebook.object(kind, name)
+    }
+
+    /// Returns true if any network policy exists. Staged policies count, because previews need the compiled pods.
+    pub fn has_policies(&self) -> bool {
+        !self.policies.is_empty() || self.other_policies > 0
     }
 
     /// Returns the number of policies, of all kinds, that are not staged.
@@ -171,6 +179,10 @@ impl PolicyState {
             PolicyObjectKind::FelixConfiguration => self.invalidate_hosts(local.name().as_str()),
             PolicyObjectKind::KubeControllersConfiguration => self.invalidate_all_hosts(),
             _ => {}
+        }
+        if ObjectKind::from(kind).is_network_policy() {
+            self.other_policies += usize::from(object.is_some());
+            self.other_policies -= usize::from(self.object(kind, name).is_some());
         }
         let has_no_rules = matches!(
             kind,
@@ -413,7 +425,7 @@ impl PolicyState {
         scopes.extend(self.hosts.scopes());
         if had_local != self.hosts.has_local() {
             // With host endpoints, every pod needs a row that distinguishes its traffic from the node's. The node's
-            // warning about unenforced policies changes, too.
+            // warning about unenforced policies may change, too.
             scopes.extend(inputs.workloads.keys().cloned().map(Scope::Endpoint));
             scopes.insert(Scope::Node);
         }

@@ -36,13 +36,18 @@ pub(crate) fn current(world: &World) -> &[Condition] {
     if world.local.is_ready() { world.policy.warnings() } else { &[] }
 }
 
-/// Returns a warning if policies exist but no network or local host endpoint enforces them.
+/// Returns a warning if policies exist, and every network says `policy: false`.
 pub(crate) fn unenforced_policies(world: &World) -> Option<Condition> {
-    if !world.local.in_sync() || world.networks.is_empty() || world.policy.is_enforced(&world.networks) {
+    let networks = &world.networks;
+    if !world.local.in_sync() || networks.is_empty() || networks.iter().any(|network| network.policy) {
         return None;
     }
-    let others = world.policy.rulebook().objects().filter(|object| ENFORCED_KINDS.contains(&object.kind()));
-    let count = world.policy.policies().count() + others.count();
+    let mut count = world.policy.policies().count();
+    for object in world.policy.rulebook().objects() {
+        let is_for_hosts =
+            object.kind() == PolicyObjectKind::GlobalNetworkPolicy && world.policy.hosts().has_local();
+        count += usize::from(ENFORCED_KINDS.contains(&object.kind()) && !is_for_hosts);
+    }
     (count > 0).then_some(Condition::IdlePolicies { count })
 }
 

@@ -15,7 +15,7 @@ use crate::World;
 pub enum NoFastPath {
     #[error("no network sets `fastPath: auto`")]
     Off,
-    #[error("it needs connection tracking, but no network sets `masquerade: true` or `policy: true`")]
+    #[error("it needs connection tracking, but no network masquerades or enforces a policy")]
     Untracked,
 }
 

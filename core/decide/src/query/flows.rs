@@ -34,7 +34,7 @@ const NAME_SERVER: &str = "tartan-dns";
 pub enum NoFlowLog {
     #[error("no network sets `flowLog: true`")]
     Off,
-    #[error("it needs connection tracking, but no network sets `masquerade: true` or `policy: true`")]
+    #[error("it needs connection tracking, but no network masquerades or enforces a policy")]
     Untracked,
 }
 

@@ -3,6 +3,7 @@
 
 mod classes;
 mod comparison;
+mod exposure;
 mod forwarded;
 mod services;
 
@@ -13,7 +14,7 @@ use tartan_api::verb::{End, EndingConnection, GraphEdge, GraphFocus, LintRow, Ve
 use tartan_dataplane::Connection;
 use tartan_model::{Cidr, Direction, Family, ProtocolNumber};
 use tartan_policy::analysis::{
-    Party, differences_with_open_ports, graph, groups_left_out, lint, name_sample_addresses, unmatched,
+    Change, Party, TooLarge, differences_with_open_ports, graph, lint, name_sample_addresses, unmatched,
 };
 use tartan_policy::explain::{Flow, Step};
 use tartan_policy::form::PolicyId;
@@ -38,6 +39,8 @@ pub struct Forecast {
     /// The number of groups of equivalent pods and addresses that were not compared, because the analysis limit was
     /// exceeded.
     pub skipped_groups: u64,
+    /// Further effects that the change may have, and that were not compared.
+    pub not_compared: Vec<String>,
     pub warnings: Vec<String>,
 }
 
@@ -55,21 +58,31 @@ impl Forecast {
                 (differences, name_sample_addresses(&[old, new]), classes::parties([old, new]))
             })
         });
-        let mut warnings = differences.warnings();
-        warnings.extend(services::unpredicted([before, after]));
-        warnings.extend(forwarded::unpredicted([before, after]));
+        let (warnings, mut not_compared) = (differences.warnings(), differences.not_compared());
+        not_compared.extend(services::unpredicted([before, after]));
+        not_compared.extend(forwarded::other_source_ports([before, after]));
         forwarded::compare(&mut comparison, &parties);
-        warnings.extend(comparison.finish_part("connections that nodes forward"));
-        services::add_source_ranges(&comparison, &mut parties, &mut address_names);
+        not_compared.extend(comparison.finish_part("connections that nodes forward"));
+        let mut ranges = services::source_ranges([before, after]);
+        ranges.extend(exposure::changed_clients(&comparison));
+        classes::add_samples(&ranges, &mut parties, &mut address_names);
         services::compare(&mut comparison, &parties);
-        warnings.extend(comparison.finish_part("connections through Services"));
+        not_compared.extend(comparison.finish_part("connections through Services"));
+        exposure::compare(&mut comparison, &parties);
+        not_compared.extend(comparison.finish_part("connections from other machines"));
 
+        let mut changes = differences.changes;
+        changes.extend(comparison.into_changes());
+        Change::drop_other_protocols(&mut changes);
+        if changes.is_empty() {
+            not_compared.extend(forwarded::translated_ports([before, after]));
+        }
         let rule_name = |policy: &PolicyId, rule| policies::rule_name(after, policy, rule);
-        let changes = differences.changes.into_iter().chain(comparison.into_changes());
         Forecast {
-            verdicts: changes.map(|change| change.row(&rule_name, &address_names)).collect(),
+            verdicts: changes.iter().map(|change| change.row(&rule_name, &address_names)).collect(),
             connections: ending_connections(before, after, connections),
             skipped_groups: differences.left_out,
+            not_compared,
             warnings,
         }
     }
@@ -130,14 +143,11 @@ pub fn is_group_address(world: &World, address: IpAddr) -> bool {
         || segments.flat_map(|it| it.ranges()).any(|it| it.last() == address)
 }
 
-/// Returns the number of groups of equivalent pods and addresses that [`allowed_connections`] skips because of the
-/// analysis limit.
-pub fn skipped_groups(world: &World) -> u64 {
-    survey::survey(world, groups_left_out)
-}
-
 /// Returns the graph of allowed connections.
-pub fn allowed_connections(world: &World, focus: Option<&GraphFocus>) -> Vec<GraphEdge> {
+///
+/// # Errors
+/// Fails if there are too many to list.
+pub fn allowed_connections(world: &World, focus: Option<&GraphFocus>) -> Result<Vec<GraphEdge>, TooLarge> {
     survey::survey(world, |survey| graph(survey, focus))
 }
 

@@ -33,17 +33,16 @@ pub fn has_staged_policies(world: &World) -> bool {
     world.policy.rulebook().objects().any(|object| is_staged(object.kind()))
 }
 
-/// Returns all clients and servers to analyze: the pods in networks with policy, the nodes, the addresses of host
+/// Returns all clients and servers to analyze: the pods, the nodes, the addresses of host
 /// endpoints, and a sample address for each class of external addresses that the rules distinguish.
 fn all_parties(world: &World) -> Vec<Party> {
     let own = world.workloads.interfaces();
-    let own = own.map(|own| (&own.pod, &own.network, own.addresses.clone()));
+    let own = own.map(|own| (&own.pod, own.addresses.clone()));
     let others = world
         .workloads
         .remote_endpoints(&world.networks, &world.ipam)
-        .map(|remote| (remote.pod, remote.network, remote.addresses.to_vec()));
-    let pods = own.chain(others).filter(|(_, network, _)| world.networks.has_policy(network));
-    let pods = pods.map(|(pod, _, addresses)| (pod.to_string(), None, addresses));
+        .map(|remote| (remote.pod, remote.addresses.to_vec()));
+    let pods = own.chain(others).map(|(pod, addresses)| (pod.to_string(), None, addresses));
     let names: BTreeMap<NodeId, String> =
         world.peers.with_local(&world.local).map(|node| (node.id, node.name.to_string())).collect();
     let nodes = world.peers.with_local(&world.local).map(|node| {

@@ -130,7 +130,7 @@ pub(crate) struct TopologySnapshot {
     probe_addresses: BTreeSet<IpAddr>,
     /// Each node's underlay address by family, which masqueraded connections use as their source.
     underlay: BTreeMap<(NodeId, Family), IpAddr>,
-    egress: EgressRules,
+    pub(crate) egress: EgressRules,
     has_forwarding_policies: bool,
 }
 

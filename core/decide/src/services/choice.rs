@@ -3,9 +3,10 @@
 use tartan_dataplane::reserved::metric;
 use tartan_dataplane::services::{Addresses, Balancer};
 use tartan_dataplane::{Route, Row};
-use tartan_model::{Cidr, IfName, ObjectName};
+use tartan_model::{Attachment, Cidr, IfName, ObjectName};
 
 use super::reach::on_link;
+use crate::lower::GATEWAY_IPV4;
 use crate::{Choice, Condition, Decision, World};
 
 pub(crate) fn decide_shared(world: &World) -> Decision {
@@ -19,7 +20,15 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
         return Decision { conditions, ..Decision::default() };
     }
     let local_pods = world.workloads.interfaces().flat_map(|endpoint| &endpoint.addresses).copied().collect();
-    let mut rows = Addresses { local_pods, ..services.shared.addresses.clone() }.rows();
+    let mut hairpin_sources = Vec::new();
+    // For IPv6, masquerading already chooses an address on the link.
+    for endpoint in
+        world.workloads.interfaces().filter(|it| it.is_internal() && it.attachment == Attachment::Routed)
+    {
+        hairpin_sources
+            .extend(endpoint.addresses.iter().filter(|it| it.is_ipv4()).map(|it| (*it, GATEWAY_IPV4)));
+    }
+    let mut rows = Addresses { local_pods, hairpin_sources, ..services.shared.addresses.clone() }.rows();
     rows.extend(services.shared.routes.iter().cloned().map(Row::Route));
     Decision { choice: Some(Choice::Services(rows)), conditions, ..Decision::default() }
 }

@@ -146,6 +146,7 @@ pub(super) fn shared(world: &World) -> Shared {
         addresses: Addresses {
             pod_ranges,
             local_pods: Vec::new(),
+            hairpin_sources: Vec::new(),
             service_ranges,
             node_port_ranges: Cidr::aggregate(node_port_ranges(world)),
             remote_nodes,

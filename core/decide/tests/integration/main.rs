@@ -9,6 +9,7 @@
 
 mod attach;
 mod bgp;
+mod checks;
 mod containers;
 mod coverage;
 mod denials;

@@ -167,7 +167,7 @@ fn unserved_keys(kind: ObjectKind) -> &'static [UnsupportedKey] {
     }
 }
 
-/// Returns a warning for each unknown key of a Service. A mistyped `loadBalancerSourceRanges` would admit every client.
+/// Returns a warning for each unknown key of a Service. It may belong to a later release of Kubernetes.
 fn service_keys(text: &str) -> Vec<Diagnostic> {
     let positions = KeyPositions::read(text);
     let keys = positions.spec.iter().flatten();

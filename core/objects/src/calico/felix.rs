@@ -8,6 +8,35 @@ use super::check::Checked;
 use super::form::net;
 use super::{Resource, kind};
 
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
+/// Calico's default inbound failsafe ports. A FelixConfiguration can replace them.
+pub const DEFAULT_INBOUND: [(u8, u16); 9] = [
+    (TCP, 22),
+    (UDP, 68),
+    (TCP, 179),
+    (TCP, 2379),
+    (TCP, 2380),
+    (TCP, 5473),
+    (TCP, 6443),
+    (TCP, 6666),
+    (TCP, 6667),
+];
+
+/// Calico's default outbound failsafe ports. A FelixConfiguration can replace them.
+pub const DEFAULT_OUTBOUND: [(u8, u16); 9] = [
+    (UDP, 53),
+    (UDP, 67),
+    (TCP, 179),
+    (TCP, 2379),
+    (TCP, 2380),
+    (TCP, 5473),
+    (TCP, 6443),
+    (TCP, 6666),
+    (TCP, 6667),
+];
+
 const ON_REQUEST: &str = "RequestedServicesOnly";
 
 kind!(FelixConfigurationKind { FelixConfiguration });

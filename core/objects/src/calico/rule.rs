@@ -190,6 +190,13 @@ impl CalicoRule {
         self.action == RuleAction::Allow && is_emptied(&self.destination)
     }
 
+    /// Returns true if the rule matches nothing, as in Felix, because its Service has no namespace. A Deny is exempt: it
+    /// matches the Service in the policy's namespace.
+    pub fn names_service_without_namespace(&self) -> bool {
+        let mut services = [&self.source, &self.destination].into_iter().flat_map(|end| &end.services);
+        self.action != RuleAction::Deny && services.any(|service| service.namespace.is_none())
+    }
+
     /// Returns the reason why a file must not have this rule, although Tartan can evaluate it.
     pub fn rejection_reason(&self) -> Option<&'static str> {
         let mut nets = [&self.source, &self.destination]
@@ -197,6 +204,8 @@ impl CalicoRule {
             .flat_map(|end| end.nets.iter().chain(&end.not_nets));
         if self.allows_empty_domains() {
             Some("domains is empty, so the rule allows nothing; add a name, or remove the rule")
+        } else if self.names_service_without_namespace() {
+            Some("services has no namespace, so the rule matches nothing; add the namespace")
         } else if self.has_no_family() {
             Some(
                 "the rule can match nothing, because its ipVersion, protocol, nets and notNets have no address family in common",

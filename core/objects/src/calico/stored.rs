@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use super::{CalicoPolicySpec, CalicoVersion};
 use crate::admin_policy::AdminPolicyVersion;
 use crate::cluster_policy::ClusterPolicyVersion;
-use crate::core_v1::CoreVersion;
 use crate::istio::SecurityVersion;
 use crate::label::{LabelError, Labels, MAX_LABELS};
 use crate::meta::{Annotations, nullable};
@@ -64,7 +63,6 @@ pub trait Version<S> {
 impl<S> Version<S> for AdminPolicyVersion {}
 impl<S> Version<S> for ApiVersion {}
 impl<S> Version<S> for ClusterPolicyVersion {}
-impl<S> Version<S> for CoreVersion {}
 impl<S> Version<S> for SecurityVersion {}
 
 impl<S> Version<S> for CalicoVersion {

@@ -186,6 +186,7 @@ mod tests {
     fn absent_keys_have_the_safe_values() {
         let weave = network(&json!({"preset": "weave"})).resolve().unwrap();
         assert_eq!(weave.encryption, Encryption::Required);
+        assert!(network(&json!({})).resolve().unwrap().enforces_policies());
         assert!(weave.has_policy_to_node() && weave.flow_log && weave.lookup_renewal);
         assert_eq!(weave.fast_path, FastPath::Auto);
     }

@@ -9,13 +9,13 @@ use super::Fabric;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", try_from = "String")]
 pub enum Preset {
-    /// A layer 3 overlay with one address block per node, bridged pods and no network policy.
+    /// A layer 3 overlay with one address block per node, and bridged pods.
     Flannel,
-    /// Flannel's overlay with routed pods and network policy.
+    /// Flannel's overlay with routed pods.
     Canal,
-    /// BGP routing without an overlay, with routed pods and network policy.
+    /// BGP routing without an overlay, with routed pods.
     Calico,
-    /// One encrypted Ethernet segment that spans all nodes, with network policy.
+    /// One encrypted Ethernet segment that spans all nodes.
     Weave,
 }
 
@@ -24,13 +24,6 @@ impl Preset {
         match self {
             Preset::Flannel | Preset::Weave => Attachment::Bridge,
             Preset::Canal | Preset::Calico => Attachment::Routed,
-        }
-    }
-
-    pub(super) const fn policy(self) -> bool {
-        match self {
-            Preset::Flannel => false,
-            Preset::Canal | Preset::Calico | Preset::Weave => true,
         }
     }
 

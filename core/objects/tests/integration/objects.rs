@@ -214,7 +214,7 @@ fn a_service_mesh_needs_policy() {
     let read = |spec: &str| parse("net.yaml", &format!("{HEAD}spec: {spec}")).map(drop);
     assert_eq!(read("{preset: canal, serviceMesh: true}"), Ok(()));
     assert_eq!(read("{serviceMesh: false}"), Ok(()));
-    assert_snapshot!(refused_spec("  serviceMesh: true"), @"net.yaml:1: spec.serviceMesh: this network enforces no policies; set policy: true");
+    assert_snapshot!(refused_spec("  serviceMesh: true"), @"net.yaml:1: spec.serviceMesh: this needs policy: true");
 }
 
 #[test]

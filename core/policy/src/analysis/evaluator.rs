@@ -4,16 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use hashbrown::HashMap;
 use tartan_model::{Direction, DomainName, Family, Stage};
 
 use super::Survey;
+use super::budget::{Budget, RULE_STEPS, TooLarge};
+use super::classes::{Classifier, GroupMatch, PeerClasses};
 use super::groups::{Groups, Kind};
 use super::spans::first_port;
+use crate::Rulebook;
 use crate::engine::{Engine, Key};
 use crate::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
-use crate::form::{NamedPort, PeerMatch, Policy, PortSet, Ports, Rule};
-use crate::occupant::Occupant;
+use crate::form::{PeerMatch, Policy, PortSet, Ports, Rule};
 use crate::ports::{ICMP, WITH_PORTS};
 use crate::rule_matcher::reply_direction;
 
@@ -25,30 +26,15 @@ pub(super) struct GroupEvaluator<'a, K> {
     survey: usize,
     /// The protocols to evaluate.
     protocols: &'a BTreeSet<u8>,
-    /// For each group, the pods and network sets at its primary address and at its source address towards pods.
-    occupants: Vec<[Vec<Occupant<'a>>; 2]>,
-    /// Caches how each group matches a rule's peer condition, at both of the group's addresses.
-    peer_matches: HashMap<PeerMatch, Vec<[GroupMatch; 2]>>,
-    /// The names by which clients have looked up the servers.
-    pub(super) dns_names: &'a [DomainName],
+    classifier: Classifier<'a>,
+    budget: &'a Budget,
 }
 
-/// How a group matches one peer condition of a rule.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct GroupMatch {
-    is_match: bool,
-    /// True if the condition has DNS names, and admits the group's address for them.
-    may_match_by_name: bool,
-    /// True if an endpoint at the address has named ports and also matches the condition's selector.
-    has_named_ports: bool,
-}
-
-/// The classes into which one group's rules, in one direction, divide all peer groups.
-pub(super) struct PeerClasses {
+/// The classes of one group's peers in one direction.
+pub(super) struct Peers {
+    pub(super) classes: PeerClasses,
     /// One representative per class.
     pub(super) representatives: Vec<Representative>,
-    /// The class index of each group. None if client and server would be the same party.
-    pub(super) classes: Vec<Option<usize>>,
 }
 
 /// A group that represents its class, and the ports to evaluate for it. Only rules that can match the class split its
@@ -59,18 +45,6 @@ pub(super) struct Representative {
     pub(super) ports: Vec<(u8, u16, u16)>,
     /// One client port from each range within which the rules match alike.
     pub(super) client_ports: BTreeSet<u16>,
-}
-
-/// All properties of a group that the rules can match on. Groups with equal properties form a class.
-#[derive(PartialEq, Eq, Hash)]
-struct ClassKey {
-    is_pod: bool,
-    matches: Vec<GroupMatch>,
-    /// The group's named ports, limited to names that the rules use.
-    names: Vec<NamedPort>,
-    /// The group's index if it needs a class of its own: its address has no unique owner, or several endpoints there
-    /// have named ports.
-    unique_group: Option<usize>,
 }
 
 /// Returns the protocols to evaluate in a family: TCP, UDP, SCTP, the family's ICMP, and any protocol that a rule
@@ -87,121 +61,70 @@ pub(super) fn protocols<K: Key>(surveys: &[&Survey<'_, K>], family: Family) -> B
 
 impl<'a, K: Key> GroupEvaluator<'a, K> {
     pub(super) fn new(
-        engine: &'a Engine<K>,
+        (rulebook, survey): (&'a Rulebook<K>, usize),
         groups: &'a Groups<'a>,
-        survey: usize,
         protocols: &'a BTreeSet<u8>,
+        budget: &'a Budget,
     ) -> GroupEvaluator<'a, K> {
-        let at = |group: usize, to_pods: bool| {
-            let address = groups.get(group).and_then(|group| group.address(survey, to_pods));
-            address.map(|address| engine.occupants(address)).unwrap_or_default()
-        };
-        let occupants = (0..groups.count()).map(|group| [at(group, false), at(group, true)]).collect();
-        GroupEvaluator {
-            engine,
-            groups,
-            survey,
-            protocols,
-            occupants,
-            peer_matches: HashMap::new(),
-            dns_names: &[],
-        }
+        let classifier = Classifier::new(rulebook, groups, survey);
+        GroupEvaluator { engine: rulebook.engine(), groups, survey, protocols, classifier, budget }
     }
 
     /// Divides all groups into the classes that the rules of `own_group` distinguish. Returns None if no policy applies
     /// to that group in this direction.
-    pub(super) fn peer_classes(&mut self, own_group: usize, direction: Direction) -> Option<PeerClasses> {
-        let rules = self.rules(own_group, direction)?;
-        let remotes: BTreeSet<&PeerMatch> =
-            rules.iter().flat_map(|rule| rule.peers.iter().flatten()).collect();
-        for remote in &remotes {
-            if !self.peer_matches.contains_key(*remote) {
-                let matches = |occupants: &Vec<Occupant<'_>>| GroupMatch {
-                    is_match: occupants.iter().any(|one| one.matches(remote)),
-                    may_match_by_name: remote
-                        .names
-                        .iter()
-                        .any(|names| occupants.iter().any(|one| names.admits(one.address))),
-                    has_named_ports: occupants.iter().any(|one| one.named_ports(remote).next().is_some()),
-                };
-                let peer_matches = self.occupants.iter().map(|both| both.each_ref().map(matches)).collect();
-                self.peer_matches.insert((*remote).clone(), peer_matches);
-            }
+    pub(super) fn peers(
+        &mut self,
+        own_group: usize,
+        direction: Direction,
+    ) -> Result<Option<Peers>, TooLarge> {
+        let Some(rules) = self.rules(own_group, direction) else { return Ok(None) };
+        let mut of_rules = Vec::new();
+        for rule in &rules {
+            let remotes = rule.peers.iter().flatten();
+            let conditions = remotes.map(|remote| self.classifier.condition(remote, self.budget));
+            of_rules.push(conditions.collect::<Result<Vec<_>, _>>()?);
         }
-        let peer_matches: Vec<&Vec<[GroupMatch; 2]>> =
-            remotes.iter().filter_map(|remote| self.peer_matches.get(*remote)).collect();
-        let (names, any_peer) = (port_names(&rules), PeerMatch::default());
+        let (conditions, names) = (of_rules.concat(), port_names(&rules));
         // A node connects to pods from a source address that may differ from its primary address.
         let to_pods = direction == Direction::Ingress && self.is_pod(own_group);
-        let mut numbers: HashMap<ClassKey, usize> = HashMap::new();
-        let (mut representatives, mut classes) = (Vec::new(), Vec::new());
-        for (other, [primary, towards_pods]) in self.occupants.iter().enumerate() {
-            if self.address_pair(own_group, direction, other).is_none() {
-                classes.push(None);
-                continue;
+        let absent = self.address_pair(own_group, direction, own_group).is_none().then_some(own_group);
+        let classes = self.classifier.classify(&conditions, &names, to_pods, absent, self.budget)?;
+        self.budget.spend(classes.representatives.len() * rules.len().max(conditions.len()) * RULE_STEPS)?;
+
+        let is_possible =
+            |it: &GroupMatch| it.is_match || it.may_match_by_name || it.has_named_ports && !names.is_empty();
+        let mut representatives = Vec::new();
+        for &group in &classes.representatives {
+            let has_one_owner = self.classifier.has_one_owner(group, to_pods);
+            let mut matching = Vec::new();
+            for (rule, conditions) in rules.iter().zip(&of_rules) {
+                let is_certain = has_one_owner && rule.certificate.is_none() && rule.request.is_none();
+                let mut found = conditions.iter().filter_map(|it| it.groups.get(&group)).flatten();
+                if !is_certain || rule.peers.is_none() || found.any(is_possible) {
+                    matching.push(rule);
+                }
             }
-            let occupants = if to_pods { towards_pods } else { primary };
-            let port_lists: Vec<&[NamedPort]> =
-                occupants.iter().flat_map(|one| one.named_ports(&any_peer)).collect();
-            let ports = port_lists.iter().copied().flatten();
-            let mut ports: Vec<NamedPort> =
-                ports.filter(|port| names.contains(port.name.as_str())).cloned().collect();
-            ports.sort_unstable();
-            let matches = peer_matches.iter().filter_map(|groups| groups.get(other));
-            let matches =
-                matches.map(|[primary, towards_pods]| if to_pods { *towards_pods } else { *primary });
-            // If the group has no port name that the rules use, ignore this flag, so that it does not split the class.
-            let matches = matches.map(|found| GroupMatch {
-                has_named_ports: found.has_named_ports && !ports.is_empty(),
-                ..found
-            });
-            let class = ClassKey {
-                is_pod: self.is_pod(other),
-                matches: matches.collect(),
-                unique_group: (occupants.len() != 1 || port_lists.len() > 1).then_some(other),
-                names: ports,
-            };
-            let next = representatives.len();
-            let number = *numbers.entry(class).or_insert(next);
-            if number == next {
-                let matches = |remote: &PeerMatch| {
-                    let both = self.peer_matches.get(remote).and_then(|groups| groups.get(other));
-                    both.is_none_or(|both| {
-                        both.iter().any(|found| {
-                            found.is_match
-                                || found.may_match_by_name
-                                || found.has_named_ports && !names.is_empty()
-                        })
-                    })
-                };
-                let may_match = |rule: &&Rule| {
-                    let is_certain =
-                        occupants.len() == 1 && rule.certificate.is_none() && rule.request.is_none();
-                    !is_certain || rule.peers.as_ref().is_none_or(|remotes| remotes.iter().any(matches))
-                };
-                let matching: Vec<&Rule> = rules.iter().filter(may_match).collect();
-                let (ports, client_ports) = (self.ports(&matching), self.client_ports(&matching));
-                representatives.push(Representative { group: other, ports, client_ports });
-            }
-            classes.push(Some(number));
+            let (ports, client_ports) = (self.ports(&matching), self.client_ports(&matching));
+            representatives.push(Representative { group, ports, client_ports });
         }
-        Some(PeerClasses { representatives, classes })
+        Ok(Some(Peers { classes, representatives }))
     }
 
     /// Evaluates the rules of `own_group` for one connection with group `other`. Returns None if client and server
-    /// would be the same party.
+    /// would be the same party. `dns_names` are the names by which the client has looked up the server.
     pub(super) fn evaluate(
         &self,
         (own_group, direction): (usize, Direction),
         other: usize,
         (protocol, port, client_port): (u8, u16, u16),
+        dns_names: &[DomainName],
     ) -> Option<Explanation> {
         let (client, server) = self.address_pair(own_group, direction, other)?;
         // Protocols without ports use port 0.
         let has_ports = WITH_PORTS.contains(&protocol) || ICMP.contains(&protocol);
         let port = if has_ports { port } else { 0 };
         let flow = Flow { client, server, protocol, port, client_port };
-        Some(self.engine.explain_named(&flow, direction, self.dns_names))
+        Some(self.engine.explain_named(&flow, direction, dns_names))
     }
 
     /// Returns true if the group consists of pods. The answer is the same for all groups in a class.
@@ -210,8 +133,9 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
     }
 
     /// Returns true if any party matches this peer condition.
-    pub(super) fn any_party_matches(&self, remote: &PeerMatch) -> bool {
-        self.occupants.iter().flatten().flatten().any(|occupant| occupant.matches(remote))
+    pub(super) fn any_party_matches(&mut self, remote: &PeerMatch) -> Result<bool, TooLarge> {
+        let condition = self.classifier.condition(remote, self.budget)?;
+        Ok(condition.groups.values().flatten().any(|found| found.is_match))
     }
 
     fn address_pair(&self, own_group: usize, direction: Direction, other: usize) -> Option<(IpAddr, IpAddr)> {

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_model::{Direction, ObjectName, Stage};
-use tartan_objects::calico::{CalicoPolicySpec, CalicoRule, HostInterface, RuleAction};
+use tartan_objects::calico::{CalicoPolicySpec, HostInterface};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
+use crate::Rulebook;
 use crate::engine::DEFAULT_ALLOW;
 use crate::flow::{DEFAULT_CLIENT_PORT, Flow};
 use crate::form::{Action, Endpoint, Kind, Policy, PolicyId, PortSet, Ports, Traffic, Verdict};
 use crate::index::Slot;
 use crate::ports::ICMP;
-use crate::{Rulebook, Selector};
 
 /// A warning about one object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,16 +32,11 @@ pub(super) fn warnings(
         let id = PolicyId::of(object.kind(), &object.name());
         if let Some(spec) = object.calico_policy() {
             out.check_types(&id, spec);
-            out.check_rules(&id, [&spec.ingress, &spec.egress]);
         }
-        match object.as_ref() {
-            PolicyObject::Profile(profile) => {
-                out.check_rules(&id, [&profile.spec.ingress, &profile.spec.egress]);
-            }
-            PolicyObject::Service(service) if service.spec.no_address.as_deref() != Some("None") => {
-                out.check_hairpin(book, &object.name());
-            }
-            _ => {}
+        if let PolicyObject::Service(service) = object.as_ref()
+            && service.spec.no_address.as_deref() != Some("None")
+        {
+            out.check_hairpin(book, &object.name());
         }
     }
     for (key, interface) in hosts {
@@ -68,28 +63,6 @@ impl Warnings {
         if spec.depends_on_missing_types() {
             let message = "without types, it isolates both ingress and egress; add types".into();
             self.0.insert(FelixWarning { object: id.clone(), allows_more: false, message });
-        }
-    }
-
-    fn check_rules(&mut self, id: &PolicyId, lists: [&Vec<CalicoRule>; 2]) {
-        for rule in lists.into_iter().flatten() {
-            let is_restrictive = matches!(rule.action, RuleAction::Deny | RuleAction::Pass);
-            let is_permissive = matches!(rule.action, RuleAction::Allow | RuleAction::Pass);
-            for end in [&rule.source, &rule.destination] {
-                if is_permissive && end.services.as_ref().is_some_and(|service| service.namespace.is_none()) {
-                    self.allows_more(
-                        id,
-                        "in Felix, services without a namespace matches nothing; add the namespace",
-                    );
-                }
-                let accounts = end.service_accounts.as_ref().filter(|accounts| accounts.names.is_empty());
-                let accounts = accounts.and_then(|accounts| accounts.selector.as_ref());
-                if is_restrictive && accounts.is_some_and(|selector| *selector.selector() == Selector::All) {
-                    let message = "in Felix, the serviceAccounts selector all() also matches objects that are not \
-                                   pods, such as network sets; add a rule for them";
-                    self.allows_more(id, message);
-                }
-            }
         }
     }
 
@@ -130,8 +103,8 @@ impl Warnings {
             }
         }
         if has_all_interfaces {
-            for policy in engine.policies_of(slot, Direction::Ingress, Stage::Forwarded) {
-                let message = "on the interface *, Felix also applies its ingress rules to packets from the node's own \
+            for policy in engine.policies_of(slot, Direction::Ingress, Stage::BeforeDnat) {
+                let message = "on the interface *, Felix also applies preDNAT rules to packets from the node's own \
                                pods; add egress policies for the pods";
                 self.allows_more(&policy.id, message);
             }

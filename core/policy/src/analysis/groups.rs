@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use hashbrown::HashMap;
 use tartan_model::Family;
 
-use super::{EvaluatedEnds, MAX_GROUPS, Party, Survey};
+use super::budget::TooLarge;
+use super::{EvaluatedEnds, Party, Survey};
 use crate::engine::Key;
 use crate::rulebook::AddressSignature;
 
@@ -16,8 +17,6 @@ pub(super) struct Groups<'a> {
     all: Vec<Group<'a>>,
     /// Maps a survey's index and a node's primary address to the index of the node's group.
     nodes: HashMap<(usize, IpAddr), usize>,
-    /// Number of groups dropped because they exceed [`MAX_GROUPS`].
-    pub(super) left_out: u64,
 }
 
 /// Parties that no rule distinguishes. Each node forms its own group, because traffic between a node and its own pods
@@ -30,7 +29,7 @@ pub(super) struct Group<'a> {
 }
 
 /// The kind of party that a group contains.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Kind {
     Pod,
     /// A node, or a node's address on an additional link.
@@ -69,11 +68,6 @@ pub(super) struct SubgroupPair {
     pub(super) result: usize,
 }
 
-/// Returns the number of groups that an analysis skips because their address family has more than [`MAX_GROUPS`].
-pub fn groups_left_out<K: Key>(of: &Survey<'_, K>) -> u64 {
-    Family::ALL.into_iter().map(|family| Groups::of(&[of], family).left_out).sum()
-}
-
 impl<'a> Groups<'a> {
     /// Groups the parties that exist in all surveys, with pod groups first. A bare address counts as existing in every
     /// survey.
@@ -91,8 +85,8 @@ impl<'a> Groups<'a> {
                 taken.extend(&party.addresses);
             }
         }
-        let mut groups = Groups { all: Vec::new(), nodes: HashMap::new(), left_out: 0 };
-        let mut numbers: HashMap<(Vec<AddressSignature>, Option<&str>), usize> = HashMap::new();
+        let mut groups = Groups { all: Vec::new(), nodes: HashMap::new() };
+        let mut numbers: HashMap<(Vec<AddressSignature>, Kind, Option<&str>), usize> = HashMap::new();
         for ((kind, name), node) in named {
             let addresses = parties_by_name
                 .iter()
@@ -109,17 +103,15 @@ impl<'a> Groups<'a> {
                     .flatten()
                     .map(move |it| survey.rulebook.address_signature(it))
             });
-            let key = (traits.collect(), (kind == Kind::Node).then_some(name));
+            let key = (traits.collect(), kind, (kind == Kind::Node).then_some(name));
             let next = numbers.len();
             let number = *numbers.entry(key).or_insert(next);
             let member = Member { name, addresses };
             match groups.all.get_mut(number) {
                 Some(group) => group.members.push(member),
-                None if number < MAX_GROUPS => groups.all.push(Group { kind, node, members: vec![member] }),
-                None => {}
+                None => groups.all.push(Group { kind, node, members: vec![member] }),
             }
         }
-        groups.left_out = numbers.len().saturating_sub(MAX_GROUPS) as u64;
         for (number, group) in groups.all.iter().enumerate().filter(|(_, group)| group.kind == Kind::Node) {
             let addresses = group.members.iter().flat_map(|node| node.addresses.iter().enumerate());
             groups.nodes.extend(addresses.map(|(survey, member)| ((survey, member.primary), number)));
@@ -135,10 +127,14 @@ impl<'a> Groups<'a> {
         self.all.get(group)
     }
 
-    /// Returns every (client group, server group) pair of indexes.
-    pub(super) fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
-        let count = self.count();
-        (0..count).flat_map(move |client| (0..count).map(move |server| (client, server)))
+    pub(super) fn is_of_kind(&self, group: usize, kind: Kind) -> bool {
+        self.all.get(group).is_some_and(|group| group.kind == kind)
+    }
+
+    /// Returns the number of a subgroup's members.
+    pub(super) fn size(&self, subgroup: &Subgroup) -> usize {
+        let whole = || self.all.get(subgroup.group).map_or(0, |group| group.members.len());
+        subgroup.members.as_ref().map_or_else(whole, Vec::len)
     }
 
     /// Returns a representative client address and server address for two groups. Returns None if client and server
@@ -162,19 +158,19 @@ impl<'a> Groups<'a> {
         client: usize,
         server: usize,
         surveys: &[&Survey<'_, K>],
-        mut evaluate: impl FnMut(&[EvaluatedEnds<usize>]) -> Vec<usize>,
-    ) -> Vec<SubgroupPair> {
-        let Some((from, to)) = self.all.get(client).zip(self.all.get(server)) else { return Vec::new() };
+        mut evaluate: impl FnMut(&[EvaluatedEnds<usize>]) -> Result<Vec<usize>, TooLarge>,
+    ) -> Result<Vec<SubgroupPair>, TooLarge> {
+        let Some((from, to)) = self.all.get(client).zip(self.all.get(server)) else { return Ok(Vec::new()) };
         let whole = |group| Subgroup { group, members: None };
         // Connections from a party to itself are not analyzed.
         if client == server && from.members.len() < 2 {
-            return Vec::new();
+            return Ok(Vec::new());
         }
         if client == server || (from.kind != Kind::Node && to.kind != Kind::Node) {
-            let results = evaluate(&vec![EvaluatedEnds::Both(client); surveys.len()]).into_iter();
-            return results
+            let results = evaluate(&vec![EvaluatedEnds::Both(client); surveys.len()])?.into_iter();
+            return Ok(results
                 .map(|result| SubgroupPair { from: whole(client), to: whole(server), result })
-                .collect();
+                .collect());
         }
         let others = if to.kind == Kind::Node { from } else { to };
         let mut by_result: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
@@ -184,7 +180,7 @@ impl<'a> Groups<'a> {
             let ends = surveys.iter().enumerate();
             let ends =
                 ends.map(|survey| self.member_ends((client, client_member), (server, server_member), survey));
-            for result in evaluate(&ends.collect::<Vec<_>>()) {
+            for result in evaluate(&ends.collect::<Vec<_>>())? {
                 by_result.entry(result).or_default().push(member);
             }
         }
@@ -196,7 +192,7 @@ impl<'a> Groups<'a> {
             };
             SubgroupPair { from, to, result }
         };
-        by_result.into_iter().map(subgroup_pair).collect()
+        Ok(by_result.into_iter().map(subgroup_pair).collect())
     }
 
     /// Returns the ends at which policy is evaluated for one client and one server. Each is given as (group index,
@@ -241,10 +237,9 @@ impl<'a> Groups<'a> {
         self.names([&Subgroup { group, members: None }])
     }
 
-    /// Returns the indexes of all node groups.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = usize> {
-        let all = self.all.iter().enumerate();
-        all.filter(|(_, group)| group.kind == Kind::Node).map(|(number, _)| number)
+    /// Returns the indexes of all groups of a kind.
+    pub(super) fn of_kind(&self, kind: Kind) -> Vec<usize> {
+        (0..self.count()).filter(|group| self.is_of_kind(*group, kind)).collect()
     }
 
     /// Returns true if the subgroup's group has exactly one member.

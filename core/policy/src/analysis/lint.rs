@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use tartan_model::{Direction, Family, Names, Stage, Verdict};
 use tartan_objects::istio::{HBONE, PROXY_LABEL, has_proxy};
 
-use super::evaluator::{GroupEvaluator, Representative, protocols};
-use super::groups::{Groups, Kind, groups_left_out};
-use super::{Finding, MAX_GROUPS, Survey};
+use super::budget::{Budget, TooLarge};
+use super::evaluator::{GroupEvaluator, Peers, Representative, protocols};
+use super::groups::{Groups, Kind};
+use super::{Finding, Survey};
 use crate::authorization::is_implied;
 use crate::engine::{Engine, Key};
 use crate::explain::{DEFAULT_CLIENT_PORT, Flow};
@@ -16,7 +17,7 @@ use crate::form::{Action, Endpoint, PeerMatch, Policy, PolicyId, Ports, Rule, TC
 use crate::ports::ICMP;
 use crate::rulebook::count_request_rules;
 use crate::selector_words::matches_nothing;
-use crate::{Selector, waypoint};
+use crate::{PolicyWarning, Selector, waypoint};
 
 /// Maximum number of pods listed in a message.
 const MAX_LISTED_PODS: usize = 20;
@@ -41,17 +42,14 @@ struct Effects {
     allowing: BTreeSet<PolicyId>,
     /// Policies that allow untracked packets whose replies no rule allows.
     replies_denied: BTreeSet<PolicyId>,
-    /// True if some groups were skipped because of the group limit. The lint then cannot prove that a rule has no
-    /// effect.
+    /// True if the analysis was cut short. The lint then cannot prove that a rule has no effect.
     is_partial: bool,
 }
 
 /// Returns probable mistakes in the policies, sorted by policy and rule.
 pub fn lint<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
     let mut effects = Effects::default();
-    for family in Family::ALL {
-        effects.record_family(of, family);
-    }
+    effects.is_partial = Family::ALL.into_iter().any(|family| effects.record_family(of, family).is_err());
     let mut findings: Vec<Finding> =
         of.rulebook.enforced_policies().flat_map(|policy| effects.findings(policy)).collect();
     findings.extend(
@@ -59,6 +57,11 @@ pub fn lint<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
     );
     findings.extend(effects.is_partial.then(|| incomplete(of)).flatten());
     findings.extend(super::unmatched::multicast_denials(of));
+    for warning in of.rulebook.warnings() {
+        if let PolicyWarning::MissingTier { tier, policies } = warning {
+            findings.extend(policies.into_iter().map(|policy| missing_tier(policy, &tier)));
+        }
+    }
     findings.extend(effects.blocked_tunnels);
     findings
         .extend(effects.replies_denied.difference(&effects.allowing).cloned().map(replies_denied_finding));
@@ -92,19 +95,12 @@ fn missing_proxy<K: Key>(engine: &Engine<K>, policy: &Policy) -> Option<Finding>
 }
 
 impl Effects {
-    fn record_family<K: Key>(&mut self, survey: &Survey<'_, K>, family: Family) {
+    fn record_family<K: Key>(&mut self, survey: &Survey<'_, K>, family: Family) -> Result<(), TooLarge> {
         let surveys = [survey];
         let (groups, protocols) = (Groups::of(&surveys, family), protocols(&surveys, family));
-        self.is_partial |= groups.left_out > 0;
-        if self.is_partial {
-            return;
-        }
-        let engine = survey.rulebook.engine();
-        let mut evaluator = GroupEvaluator::new(engine, &groups, 0, &protocols);
+        let (engine, budget) = (survey.rulebook.engine(), Budget::default());
+        let mut evaluator = GroupEvaluator::new((survey.rulebook, 0), &groups, &protocols, &budget);
         for own_group in 0..groups.count() {
-            // If pod traffic is masqueraded, a node sees pods of other nodes under their node's address.
-            let is_node = groups.get(own_group).is_some_and(|group| group.kind == Kind::Node);
-            let is_seen = |other| !is_node || groups.is_seen(other, own_group, (0, &survey));
             let addresses = [false, true].map(|to_pods| groups.get(own_group)?.address(0, to_pods));
             let addresses: BTreeSet<IpAddr> = addresses.into_iter().flatten().collect();
             let mut pods =
@@ -119,8 +115,28 @@ impl Effects {
                         Stage::ALL.into_iter().flat_map(|at| engine.policies_of(slot, direction, at));
                     self.selecting.extend(policies.map(|policy| policy.id.clone()));
                 }
-                let is_reached =
-                    self.record_group(&mut evaluator, (own_group, direction), directly.as_deref(), &is_seen);
+                let Some(Peers { classes, mut representatives }) = evaluator.peers(own_group, direction)?
+                else {
+                    continue;
+                };
+                // If pod traffic is masqueraded, a node sees pods of other nodes under their node's address.
+                if direction == Direction::Ingress && groups.is_of_kind(own_group, Kind::Node) {
+                    budget.spend(groups.count())?;
+                    let mut seen = BTreeSet::new();
+                    for other in 0..groups.count() {
+                        let class = classes.class_of(other);
+                        if !seen.contains(&class) && groups.is_seen(other, own_group, (0, &survey)) {
+                            seen.insert(class);
+                        }
+                    }
+                    representatives.retain(|it| seen.contains(&classes.class_of(it.group)));
+                }
+                let is_reached = self.record_group(
+                    &evaluator,
+                    (own_group, direction),
+                    directly.as_deref(),
+                    representatives,
+                );
                 if is_reached && direction == Direction::Ingress {
                     self.blocked_tunnels
                         .extend(tunnel_pod.and_then(|pod| waypoint_blocked(engine, pod, family)));
@@ -129,37 +145,34 @@ impl Effects {
         }
         let selectors: BTreeSet<PeerMatch> =
             survey.rulebook.enforced_policies().flat_map(Policy::all_rules).flat_map(selectors).collect();
-        self.matching_selectors
-            .extend(selectors.into_iter().filter(|selector| evaluator.any_party_matches(selector)));
+        for selector in selectors {
+            if evaluator.any_party_matches(&selector)? {
+                self.matching_selectors.insert(selector);
+            }
+        }
+        Ok(())
     }
 
     /// Evaluates a group's rules against all peers, and records the rules that decide a connection. Returns true if the
     /// rules allow TCP with some pod.
     ///
     /// `tunnel_pod` names a pod of the group if clients open HBONE tunnels to it directly, without a waypoint.
-    /// `is_seen` returns true if a client group arrives with its own address, without masquerading.
     fn record_group<K: Key>(
         &mut self,
-        evaluator: &mut GroupEvaluator<'_, K>,
+        evaluator: &GroupEvaluator<'_, K>,
         (own_group, direction): (usize, Direction),
         tunnel_pod: Option<&str>,
-        is_seen: &dyn Fn(usize) -> bool,
+        peers: Vec<Representative>,
     ) -> bool {
-        let Some(peer_classes) = evaluator.peer_classes(own_group, direction) else { return false };
         let tunnel_pod = tunnel_pod.filter(|_| direction == Direction::Ingress);
         let mut is_reached = false;
-        let others = peer_classes.classes.iter().enumerate();
-        let seen = others.filter(|(other, _)| direction == Direction::Egress || is_seen(*other));
-        let seen: BTreeSet<usize> = seen.filter_map(|(_, class)| *class).collect();
-        let all = peer_classes.representatives.into_iter().enumerate();
-        for (_, Representative { group: other, ports, client_ports }) in
-            all.filter(|(class, _)| seen.contains(class))
-        {
+        for Representative { group: other, ports, client_ports } in peers {
             let (mut is_allowed, mut blocked_by) = (false, None);
             for (protocol, first, last) in &ports {
                 for client_port in &client_ports {
                     let traffic = (*protocol, *first, *client_port);
-                    let Some(explanation) = evaluator.evaluate((own_group, direction), other, traffic) else {
+                    let Some(explanation) = evaluator.evaluate((own_group, direction), other, traffic, &[])
+                    else {
                         continue;
                     };
                     let is_tcp = *protocol == TCP;
@@ -296,12 +309,16 @@ pub(super) fn unmatched_rule(
 /// cause.
 fn incomplete<K: Key>(of: &Survey<'_, K>) -> Option<Finding> {
     let policy = of.rulebook.enforced_policies().max_by_key(|policy| policy.all_rules().count())?.id.clone();
-    let message = format!(
-        "no policy was checked for rules without effect: the policies distinguish more than {MAX_GROUPS} groups of pods \
-         and addresses, so {} groups were left out; lint fewer files at a time, or put addresses into a network set",
-        groups_left_out(of)
+    let message = String::from(
+        "no policy was checked for rules without effect: the policies distinguish too many kinds of connections; \
+         lint fewer files at a time, or put addresses into a network set",
     );
     Some(Finding { policy, rule: None, code: "AnalysisIncomplete", message, selector: None })
+}
+
+fn missing_tier(policy: PolicyId, tier: &str) -> Finding {
+    let message = format!("its tier {tier} does not exist; correct spec.tier, or add the Tier");
+    Finding { policy, rule: None, code: "TierMissing", message, selector: None }
 }
 
 fn replies_denied_finding(policy: PolicyId) -> Finding {

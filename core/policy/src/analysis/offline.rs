@@ -5,30 +5,35 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Party as PartyRef, RuleName, SourceLocation};
-use tartan_model::{Cidr, Family, Name, PolicyName};
-use tartan_objects::calico::{CalicoNode, HostEndpointSpec, HostInterface};
+use tartan_model::{Cidr, Direction, Family, Name, PolicyName, Verdict};
+use tartan_objects::calico::{
+    CalicoNode, DEFAULT_INBOUND, DEFAULT_OUTBOUND, HostEndpointSpec, HostInterface,
+};
 use tartan_objects::core_v1::{self as written, Pod, PodObject};
 use tartan_objects::endpoint::{automatic_host_labels, built_in_node_labels, valid_labels};
 use tartan_objects::istio::has_proxy;
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::meta::{ObjectMeta, Source};
+use tartan_objects::network::{EgressToNode, Network};
 use tartan_objects::object::{Object, PolicyObject};
 use thiserror::Error;
 
 use super::felix::{self, FelixWarning};
 use super::{EvaluatedEnds, Party, Survey};
-use crate::Selector;
 use crate::engine::DEFAULT_ALLOW;
 use crate::explain::{Explanation, Flow};
-use crate::form::{Endpoint, Kind, NamedPort, PolicyId};
+use crate::form::{Endpoint, Kind, NamedPort, Policy, PolicyId};
 use crate::labels::{BACKENDS, NODES};
 use crate::request::{Certificate, NormalizedRequest, ProxyRequest};
 use crate::rulebook::{Rulebook, has_http_rules, host_endpoint};
 use crate::selector_words::conjuncts;
+use crate::{PolicyWarning, Selector};
 
 /// Pods and nodes without addresses in the manifests get synthetic ones, which are counted up from these bases. Both lie in reserved
 /// ranges: 240.0.0.0/4 (RFC 1112, section 4) and 100::/64 (RFC 6666).
 const SYNTHETIC_BASES: (u32, u128) = (0xf000_0000, 0x0100 << 112);
+/// The suffix in the name of a workload's second replica.
+pub(super) const REPLICA: &str = "#2";
 /// API version of the Gateway kind. An Istio waypoint is declared as a Gateway.
 const GATEWAY_API_VERSION: &str = "gateway.networking.k8s.io/v1";
 
@@ -43,6 +48,8 @@ pub struct OfflineCluster {
     host_interfaces: BTreeMap<String, Option<HostInterface>>,
     /// The pods' address ranges, as far as the manifests name them.
     pools: Vec<Cidr>,
+    /// The ClusterNetworks among the manifests.
+    networks: Vec<Network>,
 }
 
 /// The reason why a connection between two parties cannot be evaluated.
@@ -68,6 +75,33 @@ struct Nodes<'a> {
 impl OfflineCluster {
     /// Builds the model from parsed objects. Built-in objects, such as the tier `default`, need not be included.
     pub fn new(objects: &[Object]) -> OfflineCluster {
+        OfflineCluster::build(objects, false, None)
+    }
+
+    /// Builds a model in which each workload has two replicas, so that a comparison includes the connections between them.
+    /// Pods without addresses get those after `base` in its family.
+    pub fn with_replicas(objects: &[Object], base: Option<IpAddr>) -> OfflineCluster {
+        OfflineCluster::build(objects, true, base)
+    }
+
+    /// Returns an address from each range that rules tell apart, and in which the pods without addresses could be.
+    pub fn possible_pod_ranges(&self) -> Vec<IpAddr> {
+        let mut pods = self.parties.iter().filter(|party| party.node.is_none());
+        if !pods.any(|pod| {
+            pod.addresses.iter().any(is_synthetic) && self.book.engine().endpoint(&pod.name).is_some()
+        }) {
+            return Vec::new();
+        }
+        let is_free = |address: &IpAddr| self.book.engine().endpoints_at(*address).next().is_none();
+        let mut bases = self.book.sample_addresses();
+        if self.book.enforced_policies().any(Policy::has_ranges) {
+            bases.extend(self.pools.iter().map(Cidr::first));
+        }
+        bases.retain(|address| self.may_be_pod(*address) && is_free(address));
+        bases
+    }
+
+    fn build(objects: &[Object], has_replicas: bool, base: Option<IpAddr>) -> OfflineCluster {
         let mut site = OfflineCluster {
             book: Rulebook::default(),
             parties: Vec::new(),
@@ -75,12 +109,19 @@ impl OfflineCluster {
             host_labels: BTreeSet::new(),
             host_interfaces: BTreeMap::new(),
             pools: pools_of(objects),
+            networks: networks_of(objects).collect(),
         };
         site.book.set_service_mesh(has_service_mesh(objects));
         let (mut pods, mut nodes) = (BTreeMap::new(), Nodes::default());
         for object in objects {
             match object {
-                Object::Pod(pod) => drop(pods.insert(pod.metadata.full_name(), pod)),
+                Object::Pod(pod) => {
+                    let name = pod.metadata.full_name();
+                    if has_replicas && pod.status.is_template {
+                        pods.insert(format!("{name}{REPLICA}"), pod);
+                    }
+                    pods.insert(name, pod);
+                }
                 Object::Policy(policy) => nodes.add_policy_object(policy),
                 _ => {}
             }
@@ -95,11 +136,11 @@ impl OfflineCluster {
         let mut numbers = 1..;
         for (name, pod) in pods {
             let known = Some(pod.status.addresses.clone()).filter(|addresses| !addresses.is_empty());
-            site.add_pod(name, pod, known.unwrap_or_else(|| synthetic_addresses(numbers.next())));
+            site.add_pod(name, pod, known.unwrap_or_else(|| synthetic_addresses(numbers.next(), base)));
         }
         for (name, own) in &mut nodes.addresses {
             if own.is_empty() {
-                own.extend(synthetic_addresses(numbers.next()));
+                own.extend(synthetic_addresses(numbers.next(), None));
             }
             let (name, node) = (format!("node:{name}"), Some((*name).to_owned()));
             site.parties.push(Party { name, addresses: own.clone(), node });
@@ -122,12 +163,37 @@ impl OfflineCluster {
             let (name, addresses) = (address.to_string(), vec![address]);
             Party { name, addresses, node: None }
         };
-        let is_unused =
-            |address: &IpAddr| !site.parties.iter().any(|party| party.addresses.contains(address));
+        let used: BTreeSet<IpAddr> =
+            site.parties.iter().flat_map(|party| &party.addresses).copied().collect();
+        let is_unused = |address: &IpAddr| !used.contains(address);
         let samples: Vec<Party> =
             site.book.sample_addresses().into_iter().filter(is_unused).map(sample).collect();
         site.parties.extend(samples);
         site
+    }
+
+    /// Turns network policy off for these pods, each named as `NAMESPACE/NAME`.
+    #[must_use]
+    pub fn without_policy_for(mut self, pods: &[String]) -> OfflineCluster {
+        for pod in pods {
+            self.book.set_endpoint(pod, None);
+        }
+        self.book.settle();
+        self
+    }
+
+    /// Returns the policies whose tier the manifests lack, so that their order is unknown, by the tier's name.
+    pub fn missing_tiers(&self) -> Vec<(String, Vec<PolicyId>)> {
+        let of_warning = |warning| match warning {
+            PolicyWarning::MissingTier { tier, policies } => Some((tier, policies)),
+            _ => None,
+        };
+        self.book.warnings().into_iter().filter_map(of_warning).collect()
+    }
+
+    /// Returns the policies that apply to the connections that nodes forward.
+    pub fn forwarding_policies(&self) -> Vec<&Policy> {
+        self.book.enforced_policies().filter(|policy| policy.applies_to_forwarding()).collect()
     }
 
     /// Runs an analysis over all parties. Manifests do not say on which node a pod runs, so traffic between a pod and
@@ -157,6 +223,81 @@ impl OfflineCluster {
         Ok(explain(&self.book, asked, self.ends(asked)?))
     }
 
+    /// Returns the reason why a cluster could give a connection another verdict than [`OfflineCluster::explain`], if any.
+    pub fn doubt(&self, asked: &Explain) -> Option<String> {
+        let (client, server) = self.ends(asked).ok()?;
+        let Explanation { verdict, decisive, .. } = explain(&self.book, asked, (client, server));
+        let flow = Flow::from_query(asked, client, server);
+        let [from_pod, to_pod] =
+            [client, server].map(|end| self.book.engine().endpoints_at(end).any(|it| !it.1.is_host()));
+        let [from_node, to_node] = [client, server]
+            .map(|end| self.parties.iter().any(|it| it.node.is_some() && it.addresses.contains(&end)));
+        let is_enforced = self.networks.is_empty() || self.networks.iter().any(Network::enforces_policies);
+        if verdict == Verdict::Deny && (from_pod || to_pod) && !is_enforced {
+            return Some("every ClusterNetwork in the files has `policy: false`".into());
+        }
+        if let Some(step) = decisive.filter(|_| verdict == Verdict::Deny)
+            && (if step.direction == Direction::Ingress { to_node } else { from_node })
+            && self.may_be_failsafe(step.direction, &flow)
+        {
+            return Some("the port may be a failsafe port of the node; test it in the cluster".into());
+        }
+        // A node always reaches its own pods, and host policies do not apply to their connections.
+        let may_skip_egress =
+            self.networks.iter().any(|network| network.egress_to_node == EgressToNode::Allow);
+        let may_leave = may_skip_egress
+            || self.book.explain_side(&flow, Direction::Egress, &[]).verdict == Verdict::Allow;
+        if verdict == Verdict::Deny && (from_node && to_pod || from_pod && to_node && may_leave) {
+            return Some(
+                "the verdict depends on whether the pod runs on that node; test it in the cluster".into(),
+            );
+        }
+        for direction in Direction::ALL.into_iter().filter(|_| verdict == Verdict::Allow) {
+            let (crosses_uplink, crosses_pod_link) =
+                if direction == Direction::Egress { (from_pod, to_pod) } else { (to_pod, from_pod) };
+            for (host, interface) in &self.host_interfaces {
+                if !(crosses_uplink || crosses_pod_link && *interface == Some(HostInterface::Every)) {
+                    continue;
+                }
+                let pre_dnat = crosses_uplink.then_some(&flow);
+                let forwarded = self.book.engine().explain_host(host, direction, &flow, pre_dnat);
+                if let Some(step) = forwarded.decisive.filter(|_| forwarded.verdict == Verdict::Deny) {
+                    return Some(format!(
+                        "{} denies it on some nodes that could forward it; test it in the cluster",
+                        step.policy
+                    ));
+                }
+            }
+        }
+        let pod = self.unknown_address(asked)?;
+        Some(format!(
+            "the verdict depends on the address of {pod}, which is unknown; add status.podIPs to the Pod, as in the output of \
+             kubectl get pods -o yaml"
+        ))
+    }
+
+    /// Returns true if a connection's port is a failsafe port by default, or in any FelixConfiguration.
+    fn may_be_failsafe(&self, direction: Direction, flow: &Flow) -> bool {
+        let is_ingress = direction == Direction::Ingress;
+        let mut ports = Vec::from(if is_ingress { DEFAULT_INBOUND } else { DEFAULT_OUTBOUND });
+        for object in self.book.objects() {
+            if let PolicyObject::FelixConfiguration(it) = object.as_ref() {
+                let listed = if is_ingress {
+                    &it.spec.failsafe_inbound_host_ports
+                } else {
+                    &it.spec.failsafe_outbound_host_ports
+                };
+                ports.extend(listed.iter().flatten().map(|listed| (listed.protocol.0, listed.port)));
+            }
+        }
+        ports.contains(&(flow.protocol, flow.port))
+    }
+
+    /// Returns true if the manifests have a pod or node.
+    pub fn has(&self, party: &PartyRef) -> bool {
+        !matches!(party, PartyRef::Name(_)) && self.addresses(party).is_ok()
+    }
+
     /// Returns the addresses of the client and the server.
     fn ends(&self, asked: &Explain) -> Result<(IpAddr, IpAddr), UnknownParty> {
         let (sources, targets) = (self.addresses(&asked.source)?, self.addresses(&asked.destination)?);
@@ -170,7 +311,7 @@ impl OfflineCluster {
     }
 
     /// Returns a pod of a connection whose address the manifests do not give, if the verdict depends on that address.
-    pub fn unknown_address(&self, asked: &Explain) -> Option<&str> {
+    fn unknown_address(&self, asked: &Explain) -> Option<&str> {
         let (client, server) = self.ends(asked).ok()?;
         let verdict = explain(&self.book, asked, (client, server)).verdict;
         let of_pools = self.pools.iter().filter_map(|pool| pool.nth(2));
@@ -348,7 +489,8 @@ impl OfflineCluster {
             PartyRef::Address(address) => return Ok(vec![*address]),
             PartyRef::Node(node) => format!("node:{node}"),
             PartyRef::Pod(pod) => pod.to_string(),
-            PartyRef::Name(_) => return Err(UnknownParty::NotFound(asked.clone())),
+            // The name is assumed to have an address that no rule mentions.
+            PartyRef::Name(_) => return Ok(self.book.sample_addresses()),
         };
         let party = self.parties.iter().find(|party| party.name == name);
         party.map(|party| party.addresses.clone()).ok_or_else(|| UnknownParty::NotFound(asked.clone()))
@@ -387,6 +529,9 @@ impl<'a> Nodes<'a> {
 
 fn explain(book: &Rulebook<String>, asked: &Explain, (client, server): (IpAddr, IpAddr)) -> Explanation {
     let flow = Flow::from_query(asked, client, server);
+    if let PartyRef::Name(name) = &asked.destination {
+        return book.explain_side(&flow, Direction::Egress, std::slice::from_ref(name));
+    }
     let Some(request) = &asked.http else { return book.explain(&flow) };
     let engine = book.engine();
     let by_istio = engine.endpoints_at(server).any(|(_, endpoint)| engine.has_istio_proxy(endpoint));
@@ -400,12 +545,17 @@ fn pools_of(objects: &[Object]) -> Vec<Cidr> {
         Object::IpPool(pool) => {
             pool.spec.cidr.filter(|_| pool.spec.is_for_pods() && !pool.spec.disabled).into_iter().collect()
         }
-        Object::ClusterNetwork(network) => {
-            network.resolve().map(|network| network.ranges().collect()).unwrap_or_default()
-        }
         _ => Vec::new(),
     };
-    objects.iter().flat_map(ranges).collect()
+    let of_networks = networks_of(objects).flat_map(|network| Vec::from_iter(network.ranges()));
+    objects.iter().flat_map(ranges).chain(of_networks).collect()
+}
+
+fn networks_of(objects: &[Object]) -> impl Iterator<Item = Network> {
+    objects.iter().filter_map(|object| match object {
+        Object::ClusterNetwork(network) => network.resolve().ok(),
+        _ => None,
+    })
 }
 
 /// Returns true if rules may match HTTP requests. A ClusterNetwork object decides this. Without one, the service mesh
@@ -428,7 +578,7 @@ fn has_service_mesh(objects: &[Object]) -> bool {
 
 /// Returns the ranges that contain all synthetic addresses.
 fn synthetic_pools() -> Vec<Cidr> {
-    let first = synthetic_addresses(Some(0)).into_iter();
+    let first = synthetic_addresses(Some(0), None).into_iter();
     first.zip([4, 64]).filter_map(|(first, length)| Cidr::containing(first, length)).collect()
 }
 
@@ -436,9 +586,13 @@ fn is_synthetic(address: &IpAddr) -> bool {
     synthetic_pools().iter().any(|pool| pool.contains(*address))
 }
 
-/// Returns the synthetic IPv4 and IPv6 addresses with this index.
-fn synthetic_addresses(number: Option<u32>) -> Vec<IpAddr> {
-    let (ipv4, ipv6) = SYNTHETIC_BASES;
+/// Returns the synthetic IPv4 and IPv6 addresses with this index. `base` replaces the first address of its family.
+fn synthetic_addresses(number: Option<u32>, base: Option<IpAddr>) -> Vec<IpAddr> {
+    let (ipv4, ipv6) = match base {
+        Some(IpAddr::V4(base)) => (base.to_bits(), SYNTHETIC_BASES.1),
+        Some(IpAddr::V6(base)) => (SYNTHETIC_BASES.0, base.to_bits()),
+        None => SYNTHETIC_BASES,
+    };
     let of = |number: u32| -> [IpAddr; 2] {
         [Ipv4Addr::from(ipv4.saturating_add(number)).into(), Ipv6Addr::from(ipv6 + u128::from(number)).into()]
     };

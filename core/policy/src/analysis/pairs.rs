@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::groups::{Groups, Subgroup};
+use super::budget::{NAME_STEPS, TooLarge};
+use super::groups::{Groups, Subgroup, SubgroupPair};
+use super::sides::Scope;
 
 type Clients = BTreeSet<Subgroup>;
 
@@ -21,9 +23,15 @@ pub(super) struct Row<W> {
 }
 
 impl Pairs {
-    /// Records the interned result for connections from `from` to `to`.
-    pub(super) fn add(&mut self, result: usize, from: Subgroup, to: Subgroup) {
-        self.0.entry((result, to)).or_default().insert(from);
+    /// Records the results of these pairs.
+    pub(super) fn add(&mut self, pairs: Vec<SubgroupPair>, scope: &Scope<'_>) -> Result<(), TooLarge> {
+        for SubgroupPair { from, to, result } in pairs {
+            let size = scope.groups.size(&from);
+            if self.0.entry((result, to)).or_default().insert(from) {
+                scope.budget.spend(size * NAME_STEPS)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns rows in which servers with the same result and the same clients are merged.

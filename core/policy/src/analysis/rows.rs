@@ -7,8 +7,9 @@ use tartan_api::explain::RuleName;
 use tartan_api::verb::{GraphEdge, LintRow, PartyGroup, VerdictChange};
 use tartan_model::ProtocolNumber;
 
+use super::offline::REPLICA;
 use super::spans::first_port;
-use super::{AddressNames, Change, Edge, Finding};
+use super::{AddressNames, Change, Edge, Finding, OTHER_PROTOCOLS};
 use crate::form::PolicyId;
 use crate::ports::{ICMP, WITH_PORTS};
 
@@ -26,7 +27,11 @@ impl Change {
         VerdictChange {
             from: group(&self.from, words),
             to: group(&self.to, words),
-            protocol: ProtocolNumber(self.protocol).word(),
+            protocol: if self.protocol == OTHER_PROTOCOLS {
+                "other".into()
+            } else {
+                ProtocolNumber(self.protocol).word()
+            },
             ports: format_ports(self.protocol, &self.ports),
             source_port: self.client_port,
             before: self.before,
@@ -74,7 +79,7 @@ fn group(names: &[String], words: &AddressNames) -> PartyGroup {
         Some((pattern, address)) => {
             format!("{pattern}{AT}{}", words.get(address).map_or(address, String::as_str))
         }
-        None => name.clone(),
+        None => name.trim_end_matches(REPLICA).to_owned(),
     };
     let mut names: Vec<String> =
         named.into_iter().map(with_range).chain(addresses.into_iter().cloned()).collect();

@@ -64,19 +64,18 @@ pub(super) struct NameSample {
     pub(super) patterns: Vec<String>,
 }
 
-/// Returns the sample names of all groups. Rules by name can only allow, so a name that matches several patterns needs no
+/// Returns the sample names of a group. Rules by name can only allow, so a name that matches several patterns needs no
 /// sample of its own.
-pub(super) fn names<'s, K: Key>(surveys: &[&Survey<'s, K>], groups: &Groups<'_>) -> Vec<NameSample> {
-    let mut all = Vec::new();
-    for client in 0..groups.count() {
-        let Some(group) = groups.get(client).filter(|group| group.kind == Kind::Pod) else { continue };
-        let in_survey = |(number, survey): (usize, &&Survey<'s, K>)| {
-            Some((survey.rulebook, group.address(number, false)?))
-        };
-        let samples = sample_names(surveys.iter().enumerate().filter_map(in_survey));
-        all.extend(samples.into_iter().map(|(name, patterns)| NameSample { client, name, patterns }));
-    }
-    all
+pub(super) fn names<'s, K: Key>(
+    surveys: &[&Survey<'s, K>],
+    groups: &Groups<'_>,
+    client: usize,
+) -> Vec<NameSample> {
+    let Some(group) = groups.get(client).filter(|group| group.kind == Kind::Pod) else { return Vec::new() };
+    let in_survey =
+        |(number, survey): (usize, &&Survey<'s, K>)| Some((survey.rulebook, group.address(number, false)?));
+    let samples = sample_names(surveys.iter().enumerate().filter_map(in_survey));
+    samples.into_iter().map(|(name, patterns)| NameSample { client, name, patterns }).collect()
 }
 
 /// Returns the sample names of one pod, each with the patterns that it stands for. `versions` has the pod's address in each

@@ -1,17 +1,28 @@
-//! Precomputes the egress and ingress verdicts for every pair of groups, by port range.
+//! Computes the egress and ingress verdicts for pairs of groups, by port range. Each is computed on first use.
 
 use std::collections::BTreeSet;
+use std::slice;
 
-use tartan_model::{Direction, Verdict};
+use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
+use tartan_model::{Direction, DomainName, Verdict};
 
-use super::evaluator::{GroupEvaluator, Representative};
+use super::budget::{Budget, TooLarge};
+use super::evaluator::{GroupEvaluator, Peers, Representative};
 use super::groups::Groups;
 use super::interner::Interner;
 use super::samples::NameSample;
 use super::spans::{Span, first_port, marked, overlay, push};
-use super::{DecidingRule, EvaluatedEnds, Survey};
+use super::{DecidingRule, EvaluatedEnds};
+use crate::Rulebook;
 use crate::engine::Key;
+use crate::explain::Explanation;
 use crate::form::Action;
+
+/// The number of the result that allows all ports without a rule.
+pub(super) const UNRESTRICTED: usize = 0;
+/// The outcome if no rule decides. The empty list of requests has the number 0.
+const DEFAULT_ALLOW: Outcome = Outcome { verdict: Verdict::Allow, by: None, calls: 0 };
 
 /// The verdict for a connection, with the rule that decided it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,25 +35,37 @@ pub(super) struct Outcome {
 }
 
 /// Interned evaluation results. Many pairs of groups have the same result, which is stored only once.
-#[derive(Default)]
 pub(super) struct ResultPool {
     span_lists: Interner<Vec<Span<Outcome>>>,
+    /// For each result, the number of the result that has the same effect and names no rules.
+    effects: Vec<usize>,
     pub(super) deciding_rules: Interner<DecidingRule>,
     /// Lists of allowed HTTP requests. An empty list means that requests are not restricted.
     pub(super) calls: Interner<Vec<String>>,
 }
 
-/// The egress and ingress results for each pair of groups. Each entry is the number of a span list in the
+/// What all versions of the policies are evaluated for, in one address family.
+pub(super) struct Scope<'a> {
+    pub(super) groups: &'a Groups<'a>,
+    pub(super) protocols: &'a BTreeSet<u8>,
+    pub(super) client_port: u16,
+    pub(super) budget: &'a Budget,
+}
+
+/// The egress and ingress results of one version of the policies. A result is the number of a span list in the
 /// [`ResultPool`].
-pub(super) struct Sides {
-    /// Indexed by client group, then by server group.
-    egress: Vec<Vec<usize>>,
-    /// Indexed by server group, then by client group.
-    ingress: Vec<Vec<usize>>,
-    /// The egress results, indexed by sample name, then by server group.
-    by_name: Vec<Vec<usize>>,
-    /// The result for an end where no policy is evaluated: all ports are allowed.
-    unrestricted: usize,
+pub(super) struct Sides<'a, K> {
+    evaluator: GroupEvaluator<'a, K>,
+    scope: &'a Scope<'a>,
+    open: &'a NodePorts<'a>,
+    /// The rules of each group and direction. None if no policy applies.
+    rows: HashMap<(usize, Direction), Option<Row>>,
+}
+
+struct Row {
+    peers: Peers,
+    /// The result of each class that was evaluated.
+    results: Vec<Option<usize>>,
 }
 
 /// Returns the ports of a node that stay open regardless of policy, as (protocol, first port, last port).
@@ -51,99 +74,168 @@ pub(super) type NodePorts<'a> = dyn Fn(&str, Direction) -> Vec<(u8, u16, u16)> +
 /// The interned egress result and ingress result for one pair of groups.
 pub(super) type SideResults = [usize; 2];
 
-impl Sides {
-    /// Evaluates a survey's policies for all pairs of groups. `number` is the survey's index among those that `groups`
-    /// was built from. The node ports that `open` returns are always allowed.
-    pub(super) fn of<K: Key>(
-        (survey, number): (&Survey<'_, K>, usize),
-        groups: &Groups<'_>,
-        protocols: &BTreeSet<u8>,
-        open: &NodePorts<'_>,
-        names: &[NameSample],
-        client_port: u16,
-        pool: &mut ResultPool,
-    ) -> Sides {
-        let default_allow =
-            Outcome { verdict: Verdict::Allow, by: None, calls: pool.calls.intern(Vec::new()) };
-        let unrestricted = protocols.iter().map(|protocol| Span {
-            protocol: *protocol,
-            first: first_port(*protocol),
-            last: u16::MAX,
-            value: default_allow,
-        });
-        let unrestricted = pool.span_lists.intern(unrestricted.collect());
-        let mut evaluator = GroupEvaluator::new(survey.rulebook.engine(), groups, number, protocols);
-        let mut row = |own_group: usize, direction: Direction, dns_names| {
-            evaluator.dns_names = dns_names;
-            let Some(peer_classes) = evaluator.peer_classes(own_group, direction) else {
-                return vec![unrestricted; groups.count()];
-            };
-            let open = groups.get(own_group).and_then(|group| group.node).map(|node| open(node, direction));
-            let open = open.map(|ports| marked(protocols, &ports)).unwrap_or_default();
-            let evaluate_class = |Representative { group: other, ports, .. }: &Representative| {
-                let mut spans = Vec::new();
-                for &(protocol, first, last) in ports {
-                    let traffic = (protocol, first, client_port);
-                    let value = evaluator.evaluate((own_group, direction), *other, traffic).map_or(
-                        default_allow,
-                        |explanation| {
-                            // A connection that passes all tiers is allowed by default, without a deciding rule.
-                            let decides = |action| {
-                                explanation.verdict == Verdict::Deny || action == Some(Action::Allow)
-                            };
-                            let by = explanation.decisive.filter(|step| decides(step.action)).map(|step| {
-                                let (policy, rule) = (step.policy, step.rule);
-                                pool.deciding_rules.intern(DecidingRule { direction, policy, rule })
-                            });
-                            Outcome {
-                                verdict: explanation.verdict,
-                                by,
-                                calls: pool.calls.intern(explanation.allowed_requests),
-                            }
-                        },
-                    );
-                    push(&mut spans, Span { protocol, first, last, value });
-                }
-                if !open.is_empty() {
-                    spans =
-                        overlay(&spans, &open, |value, is_open| if is_open { default_allow } else { value });
-                }
-                pool.span_lists.intern(spans)
-            };
-            let span_lists: Vec<usize> = peer_classes.representatives.iter().map(evaluate_class).collect();
-            let spans = |class: &Option<usize>| class.and_then(|class| span_lists.get(class).copied());
-            peer_classes.classes.iter().map(|class| spans(class).unwrap_or(unrestricted)).collect()
-        };
-        let by_name = names
-            .iter()
-            .map(|it| row(it.client, Direction::Egress, std::slice::from_ref(&it.name)))
-            .collect();
-        let mut rows =
-            |direction| (0..groups.count()).map(|own_group| row(own_group, direction, &[])).collect();
-        Sides { egress: rows(Direction::Egress), ingress: rows(Direction::Ingress), by_name, unrestricted }
+impl<'a, K: Key> Sides<'a, K> {
+    /// `survey` is a rulebook with its index among the surveys that the groups were built from. The node ports that `open`
+    /// returns are always allowed.
+    pub(super) fn new(
+        survey: (&'a Rulebook<K>, usize),
+        scope: &'a Scope<'a>,
+        open: &'a NodePorts<'a>,
+    ) -> Sides<'a, K> {
+        let evaluator = GroupEvaluator::new(survey, scope.groups, scope.protocols, scope.budget);
+        Sides { evaluator, scope, open, rows: HashMap::new() }
     }
 
-    /// Returns the results for connections to addresses outside the cluster that the client has looked up by a sample name.
-    pub(super) fn by_name(&self, sample: usize, server: usize) -> SideResults {
-        let egress = self.by_name.get(sample).and_then(|row| row.get(server));
-        [egress.copied().unwrap_or(self.unrestricted), self.unrestricted]
+    fn row(&mut self, own: (usize, Direction)) -> Result<Option<&mut Row>, TooLarge> {
+        let row = match self.rows.entry(own) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let peers = self.evaluator.peers(own.0, own.1)?;
+                new.insert(peers.map(|peers| Row { results: vec![None; peers.representatives.len()], peers }))
+            }
+        };
+        Ok(row.as_mut())
+    }
+
+    /// Returns true if a policy applies to a group in this direction.
+    pub(super) fn is_restricted(&mut self, own: (usize, Direction)) -> Result<bool, TooLarge> {
+        Ok(self.row(own)?.is_some())
+    }
+
+    /// Returns the result of one group's rules for a peer.
+    pub(super) fn result(
+        &mut self,
+        own: (usize, Direction),
+        other: usize,
+        pool: &mut ResultPool,
+    ) -> Result<usize, TooLarge> {
+        let Some(row) = self.row(own)? else { return Ok(UNRESTRICTED) };
+        let Some(class) = row.peers.classes.class_of(other) else { return Ok(UNRESTRICTED) };
+        if let Some(Some(known)) = row.results.get(class) {
+            return Ok(*known);
+        }
+        let result = self.evaluate(own, class, &[], pool);
+        if let Some(known) = self.row(own)?.and_then(|row| row.results.get_mut(class)) {
+            *known = Some(result);
+        }
+        Ok(result)
+    }
+
+    /// Returns the results of one group's rules for all groups.
+    pub(super) fn results(
+        &mut self,
+        own: (usize, Direction),
+        pool: &mut ResultPool,
+    ) -> Result<Vec<usize>, TooLarge> {
+        let count = self.scope.groups.count();
+        self.scope.budget.spend(count)?;
+        let representatives = self.row(own)?.map(|row| row.peers.classes.representatives.clone());
+        let mut of_classes = Vec::new();
+        for other in representatives.unwrap_or_default() {
+            of_classes.push(self.result(own, other, pool)?);
+        }
+        let Some(row) = self.row(own)? else { return Ok(vec![UNRESTRICTED; count]) };
+        let result = |other| of_classes.get(row.peers.classes.class_of(other)?).copied();
+        Ok((0..count).map(|other| result(other).unwrap_or(UNRESTRICTED)).collect())
+    }
+
+    /// Returns the results for connections to an address outside the cluster that the client has looked up by a sample name.
+    pub(super) fn by_name(
+        &mut self,
+        sample: &NameSample,
+        server: usize,
+        pool: &mut ResultPool,
+    ) -> Result<SideResults, TooLarge> {
+        let own = (sample.client, Direction::Egress);
+        let class = self.row(own)?.and_then(|row| row.peers.classes.class_of(server));
+        let egress = class.map(|class| self.evaluate(own, class, slice::from_ref(&sample.name), pool));
+        Ok([egress.unwrap_or(UNRESTRICTED), UNRESTRICTED])
     }
 
     /// Returns the results for connections from one group to another. An end that is not evaluated allows everything.
-    pub(super) fn between(&self, client: usize, server: usize, ends: EvaluatedEnds<usize>) -> SideResults {
-        let lookup = |rows: &[Vec<usize>], own_group: usize, other: usize| {
-            rows.get(own_group).and_then(|row| row.get(other)).copied().unwrap_or(self.unrestricted)
-        };
-        let egress = || lookup(&self.egress, client, server);
-        match ends {
-            EvaluatedEnds::Neither => [self.unrestricted; 2],
-            EvaluatedEnds::Client => [egress(), self.unrestricted],
-            EvaluatedEnds::Both(seen_as) => [egress(), lookup(&self.ingress, server, seen_as)],
+    pub(super) fn between(
+        &mut self,
+        (client, server): (usize, usize),
+        ends: EvaluatedEnds<usize>,
+        pool: &mut ResultPool,
+    ) -> Result<SideResults, TooLarge> {
+        if ends == EvaluatedEnds::Neither {
+            return Ok([UNRESTRICTED; 2]);
         }
+        let egress = self.result((client, Direction::Egress), server, pool)?;
+        let EvaluatedEnds::Both(seen_as) = ends else { return Ok([egress, UNRESTRICTED]) };
+        Ok([egress, self.result((server, Direction::Ingress), seen_as, pool)?])
+    }
+
+    fn evaluate(
+        &self,
+        own: (usize, Direction),
+        class: usize,
+        names: &[DomainName],
+        pool: &mut ResultPool,
+    ) -> usize {
+        let (own_group, direction) = own;
+        let row = self.rows.get(&own).and_then(Option::as_ref);
+        let Some(Representative { group: other, ports, .. }) =
+            row.and_then(|it| it.peers.representatives.get(class))
+        else {
+            return UNRESTRICTED;
+        };
+        let mut spans = Vec::new();
+        for &(protocol, first, last) in ports {
+            let explanation =
+                self.evaluator.evaluate(own, *other, (protocol, first, self.scope.client_port), names);
+            let value = explanation.map_or(DEFAULT_ALLOW, |explanation| pool.outcome(explanation, direction));
+            push(&mut spans, Span { protocol, first, last, value });
+        }
+        if let Some(node) = self.scope.groups.get(own_group).and_then(|group| group.node) {
+            let open = marked(self.scope.protocols, &(self.open)(node, direction));
+            spans = overlay(&spans, &open, |value, is_open| if is_open { DEFAULT_ALLOW } else { value });
+        }
+        pool.intern(spans)
     }
 }
 
 impl ResultPool {
+    pub(super) fn new(protocols: &BTreeSet<u8>) -> ResultPool {
+        let (span_lists, effects, deciding_rules, calls) = Default::default();
+        let mut pool = ResultPool { span_lists, effects, deciding_rules, calls };
+        pool.calls.intern(Vec::new());
+        let all_ports =
+            |&protocol| Span { protocol, first: first_port(protocol), last: u16::MAX, value: DEFAULT_ALLOW };
+        pool.intern(protocols.iter().map(all_ports).collect());
+        pool
+    }
+
+    fn intern(&mut self, spans: Vec<Span<Outcome>>) -> usize {
+        let mut without_rules = Vec::new();
+        for span in &spans {
+            push(&mut without_rules, Span { value: Outcome { by: None, ..span.value }, ..*span });
+        }
+        let effect = self.span_lists.intern(without_rules);
+        let number = self.span_lists.intern(spans);
+        self.effects.resize(self.effects.len().max(number + 1), effect);
+        number
+    }
+
+    fn outcome(&mut self, explanation: Explanation, direction: Direction) -> Outcome {
+        let Explanation { verdict, decisive, allowed_requests, .. } = explanation;
+        // A connection that passes all tiers is allowed by default, without a deciding rule.
+        let step = decisive.filter(|step| verdict == Verdict::Deny || step.action == Some(Action::Allow));
+        let rule = step.map(|step| DecidingRule { direction, policy: step.policy, rule: step.rule });
+        let by = rule.map(|rule| self.deciding_rules.intern(rule));
+        Outcome { verdict, by, calls: self.calls.intern(allowed_requests) }
+    }
+
+    /// Returns true if two results have the same verdicts and requests, whichever rules decide them.
+    pub(super) fn have_same_effect(&self, one: usize, other: usize) -> bool {
+        self.effects.get(one) == self.effects.get(other)
+    }
+
+    pub(super) fn denies_all(&self, result: usize) -> bool {
+        self.span_lists.get(result).into_iter().flatten().all(|span| span.value.verdict == Verdict::Deny)
+    }
+
     /// Combines an egress result and an ingress result into final verdicts by port range.
     pub(super) fn verdicts(&self, [egress, ingress]: SideResults) -> Vec<Span<Outcome>> {
         let spans = |number| self.span_lists.get(number).map(Vec::as_slice).unwrap_or_default();

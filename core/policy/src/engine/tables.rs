@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tartan_model::{Name, NameSet};
 
 use super::{Changes, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId, labels};
-use crate::form::{Direction, Endpoint, Policy, Rule, Stage, StageVerdict};
+use crate::form::{Direction, Endpoint, Policy, PolicyId, Rule, Stage, StageVerdict};
 use crate::index::Slot;
 use crate::labels::{EndpointLabels, LabelMap};
 use crate::network_sets::{NetworkSet, SetsAtAddress};
@@ -177,6 +177,10 @@ impl<K: Key> Engine<K> {
     /// Returns all enforced policies, sorted by ID.
     pub(crate) fn enforced_policies(&self) -> impl Iterator<Item = &Policy> {
         self.policies.values().map(Box::as_ref)
+    }
+
+    pub(crate) fn enforced_policy(&self, id: &PolicyId) -> Option<&Policy> {
+        self.policies.get(id).map(Box::as_ref)
     }
 
     /// Returns all Calico profiles, each represented as a policy.

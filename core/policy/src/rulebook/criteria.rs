@@ -13,12 +13,11 @@ use crate::flow::DEFAULT_CLIENT_PORT;
 use crate::form::{Endpoint, NamedPort, PeerMatch, Policy, PortSet, Ports, Tier, Traffic};
 use crate::index::{Index, SelectorId};
 use crate::labels::{EndpointLabels, POOLS};
+use crate::occupant::Occupant;
 use crate::ports::{ECHO, ICMP, WITH_PORTS};
 use crate::ranges::{AddressRanges, Point, merge_ranges, split_at_boundaries};
-use crate::waypoint;
+use crate::{Selector, waypoint};
 
-/// Maximum number of sample addresses.
-const MAX_SAMPLES: usize = 10_000;
 /// Preferred samples for an address that no rule mentions. They are reserved for documentation (RFC 5737, RFC 3849), so
 /// no real host should have them.
 const DOCUMENTATION_ADDRESSES: [&str; 4] = ["198.51.100.1", "203.0.113.1", "192.0.2.1", "2001:db8::1"];
@@ -110,6 +109,18 @@ impl MatchCriteria {
         AddressSignature { family: Family::of(address), pods, hosts, sets, interval }
     }
 
+    /// Returns a selector's ID, if a policy or rule has the selector.
+    pub(crate) fn selector_id(&self, selector: &Selector) -> Option<SelectorId> {
+        self.selectors.find(selector)
+    }
+
+    /// Returns the selectors that match an occupant's pod, and the selectors that match its network sets and host endpoints.
+    pub(crate) fn selectors_of(&self, occupant: &Occupant<'_>) -> [Vec<SelectorId>; 2] {
+        let of_pod = occupant.pod.iter().flat_map(|(_, labels)| self.selectors.selectors_matching(labels));
+        let of_sets = occupant.sets.iter().flat_map(|(_, labels)| self.selectors.selectors_matching(labels));
+        [of_pod.collect(), of_sets.collect()]
+    }
+
     /// Returns the properties of a host endpoint, which may have no address.
     pub fn host_signature<K: Key>(&self, rulebook: &Rulebook<K>, key: &K) -> Option<EndpointSignature> {
         let engine = &rulebook.engine;
@@ -127,6 +138,7 @@ impl MatchCriteria {
     ) -> Vec<(u8, u16, u16)> {
         let [icmp, icmpv6] = ICMP;
         let mut protocols = BTreeSet::from_iter(self.protocols.iter().copied().chain(WITH_PORTS).chain(ICMP));
+        protocols.insert(crate::analysis::OTHER_PROTOCOLS);
         protocols.remove(if family == Family::Ipv4 { &icmpv6 } else { &icmp });
         let mut all = Vec::new();
         for protocol in protocols {
@@ -174,7 +186,7 @@ impl MatchCriteria {
 }
 
 impl<K: Key> Rulebook<K> {
-    fn criteria(&self) -> &MatchCriteria {
+    pub(crate) fn criteria(&self) -> &MatchCriteria {
         let all =
             || Arc::new(MatchCriteria::of(self.engine.enforced_policies().chain(self.engine.profiles())));
         self.criteria.get_or_init(all)
@@ -190,7 +202,7 @@ impl<K: Key> Rulebook<K> {
         MatchCriteria::of(all.iter().flat_map(|it| it.engine.enforced_policies().chain(it.engine.profiles())))
     }
 
-    /// Returns up to 10,000 sample addresses: one per family for each network set, one for each range that rules
+    /// Returns sample addresses: one per family for each network set, one for each range that rules
     /// mention, and one per family that nothing mentions.
     pub fn sample_addresses(&self) -> Vec<IpAddr> {
         let boundaries = &self.criteria().boundaries;
@@ -207,7 +219,7 @@ impl<K: Key> Rulebook<K> {
         let unmentioned = self.unmentioned_addresses().into_iter();
         let all = unmentioned.chain(boundaries.iter().copied()).chain(of_sets).filter_map(usable);
         let mut known = BTreeSet::new();
-        all.filter(|address| known.insert(*address)).take(MAX_SAMPLES).collect()
+        all.filter(|address| known.insert(*address)).collect()
     }
 
     /// Returns one address per family that is in no rule's range, in no network set, and on no endpoint.

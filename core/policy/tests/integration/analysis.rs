@@ -275,7 +275,7 @@ proptest! {
         policies in prop::sample::subsequence((0..POLICIES.len()).collect::<Vec<_>>(), 0..=POLICIES.len()),
     ) {
         let site = site(&policies);
-        let edges = site.survey(edges);
+        let edges = site.survey(|survey| edges(survey, None)).unwrap();
         for connection in connections().filter(is_between_pods) {
             let is_allowed = |family| verdict(&site, &connection, family, None) == Some(Verdict::Allow);
             let is_drawn = |family| {
@@ -352,7 +352,8 @@ fn graph_keeps_a_nodes_own_pods_in_their_group() {
         let asked = |client: IpAddr, server: IpAddr| {
             if own.addresses.contains(&server) { EvaluatedEnds::Neither } else { EvaluatedEnds::Both(client) }
         };
-        edges(&Survey { rulebook: survey.rulebook, parties: survey.parties, evaluated_ends: &asked })
+        edges(&Survey { rulebook: survey.rulebook, parties: survey.parties, evaluated_ends: &asked }, None)
+            .unwrap()
     });
     let of_node: Vec<&Edge> = drawn.iter().filter(|edge| edge.from == ["node:n1"]).collect();
     assert!(of_node.iter().any(|edge| edge.to.contains(&one)), "{drawn:?}");
@@ -425,7 +426,8 @@ spec: {selector: app == 'web', ingress: [{action: Allow, http: {methods: [GET], 
     let site = OfflineCluster::new(&objects(&format!("{with_proxy}---\n{policy}")));
     assert!(site.survey(lint).is_empty());
     let calls = |edge: &Edge| edge.to.contains(&"shop/web-1".to_owned()).then(|| edge.requests.clone());
-    let calls: BTreeSet<Vec<String>> = site.survey(edges).iter().filter_map(calls).collect();
+    let calls: BTreeSet<Vec<String>> =
+        site.survey(|it| edges(it, None)).unwrap().iter().filter_map(calls).collect();
     assert_eq!(calls, BTreeSet::from([vec!["GET /api/**".to_owned()]]));
     let post = OfflineCluster::new(&objects(&format!("{with_proxy}---\n{}", policy.replace("GET", "POST"))));
     let found = site.survey(|was| post.survey(|will_be| differences(was, will_be)));

@@ -42,7 +42,7 @@ impl Cluster {
         })
     }
 
-    /// Returns the output of `tartan manifest` for these flags. The admission policy is enabled, as the guide advises.
+    /// Returns the output of `tartan manifest` for these flags.
     ///
     /// # Errors
     /// Fails with `tartan`'s stderr if the command fails.
@@ -110,9 +110,7 @@ impl Cluster {
 }
 
 pub(crate) fn manifest(flags: &[&str]) -> Result<String> {
-    run(Command::new(crate::programs()?.join("tartan"))
-        .args(["manifest", "--set=admissionPolicy=true"])
-        .args(flags))
+    run(Command::new(crate::programs()?.join("tartan")).arg("manifest").args(flags))
 }
 
 fn load(node: &Node, archive: &Path, wanted: &BTreeSet<String>) -> Result<()> {

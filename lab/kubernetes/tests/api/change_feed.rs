@@ -258,7 +258,14 @@ fn kubectl(agents: &Agents, words: &str) -> String {
 /// Creates the manifest's accounts, permissions and the feed's ConfigMap. Returns a kubeconfig for the feed's account.
 fn install(agents: &Agents, lab: &Lab) -> PathBuf {
     let mut manifest = Command::new(programs().join("tartan"));
-    let manifest = run(manifest.args(["manifest", "--set", "changeFeed=true", "-o", "json"])).unwrap();
+    let manifest = run(manifest.args([
+        "manifest",
+        "--set=changeFeed=true",
+        "--set=admissionPolicy=false",
+        "-o",
+        "json",
+    ]))
+    .unwrap();
     let mut objects: Vec<Value> =
         serde_json::from_value(serde_json::from_str::<Value>(&manifest).unwrap()["items"].take()).unwrap();
     let skipped = ["CustomResourceDefinition", "DaemonSet", "Deployment", "Job"];

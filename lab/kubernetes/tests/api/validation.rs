@@ -1,7 +1,9 @@
-//! Tests that the API server accepts and rejects the same ClusterNetworks as `tartan apply`.
+//! Tests that the API server accepts and rejects the same objects as `tartan apply`.
+
+use std::process::Command;
 
 use serde_json::{Value, json};
-use tartan_kubernetes::{Agents, Release, Setup, feed};
+use tartan_kubernetes::{Agents, Release, Setup, feed, programs};
 use tartan_objects::object::{Object, parse};
 
 use crate::stage::run;
@@ -25,6 +27,36 @@ fn disagreement(agents: &Agents, name: &str, spec: &Value) -> Option<String> {
     let mut create = agents.control().kubectl(&["create", "--dry-run=server", "--filename=-"]);
     let answer = feed(&mut create, &network.to_string());
     (answer.is_ok() != is_valid(&network)).then(|| format!("{name} {spec}: {answer:?}"))
+}
+
+/// Valid and invalid objects of other kinds, one on each line: the kind, and the `spec` as YAML.
+const OBJECTS: &str = include_str!("validation-objects.txt");
+
+/// Returns the objects that either the API server or `tartan apply` rejects, but not both.
+fn disagreements_on_objects(agents: &Agents) -> Vec<String> {
+    let definitions = tartan_kubernetes::run(
+        Command::new(programs().unwrap().join("tartan")).args(["manifest", "--calico-crds"]),
+    );
+    feed(&mut agents.control().kubectl(&["create", "--filename=-"]), &definitions.unwrap()).unwrap();
+    tartan_kubernetes::run(&mut agents.control().kubectl(&[
+        "wait",
+        "--for=condition=Established",
+        "crd",
+        "--all",
+    ]))
+    .unwrap();
+    let mut wrong = Vec::new();
+    for line in OBJECTS.lines() {
+        let (kind, spec) = line.split_once(' ').unwrap();
+        let version = if kind == "EgressGateway" { "tartan.dev/v1alpha1" } else { "projectcalico.org/v3" };
+        let text = format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: a}}\nspec: {spec}\n");
+        let answer =
+            feed(&mut agents.control().kubectl(&["create", "--dry-run=server", "--filename=-"]), &text);
+        if answer.is_ok() != parse("object", &text).is_ok() {
+            wrong.push(format!("{line}: {answer:?}"));
+        }
+    }
+    wrong
 }
 
 #[test]
@@ -51,6 +83,7 @@ fn compare_on(version: Release) {
         wrong.extend(
             ["a.b".into(), "x".repeat(64)].iter().filter_map(|name| disagreement(agents, name, &json!({}))),
         );
+        wrong.extend(disagreements_on_objects(agents));
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     });
 }

@@ -152,7 +152,7 @@ fn status_warns_if_the_admission_policy_is_missing() {
     let Some(cluster) = Shared::find() else { return };
     let warns = || {
         let output = cluster.control().kubectl(&["tartan", "status"]).output().unwrap();
-        String::from_utf8_lossy(&output.stderr).contains("admissionPolicy=true")
+        String::from_utf8_lossy(&output.stderr).contains("admissionPolicy=false")
     };
     assert!(!warns());
     let binding = ["validatingadmissionpolicybinding", "tartan-agents"];
@@ -169,4 +169,14 @@ fn agents_may_not_write_the_status_of_services_without_load_balancers() {
     let question = ["auth", "can-i", "patch", "services", "--subresource=status", "--as", AGENTS];
     let answer = cluster.control().kubectl(&question).output().unwrap().stdout;
     assert_eq!(String::from_utf8_lossy(&answer).trim(), "no");
+}
+
+#[test]
+fn the_definitions_of_users_objects_cannot_be_deleted() {
+    let Some(cluster) = Shared::find() else { return };
+    for name in ["clusternetworks.tartan.dev", "egressgateways.tartan.dev"] {
+        let output =
+            cluster.control().kubectl(&["delete", "crd", name, "--dry-run=server"]).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains("tartan-crds"), "{output:?}");
+    }
 }

@@ -28,4 +28,4 @@ metadata: {name: of-the-namespace, namespace: y}
 spec:
   selector: pod == 'c'
   ingress:
-  - {action: Allow, source: {services: {name: web}}}
+  - {action: Allow, source: {services: {name: web, namespace: y}}}

@@ -150,7 +150,7 @@ fn connections_are_recorded_with_direct_routes_and_with_a_bridge() {
     let bed = assert_accurate("--preset calico", 5, &json!(["allowed", "default/server", 1, "direct"]));
     assert_denials_are_recorded(&bed);
     drop(bed);
-    assert_accurate("--preset flannel", 5, &json!(["allowed", null, null, "vxlan"]));
+    assert_accurate("--preset flannel --set policy=false", 5, &json!(["allowed", null, null, "vxlan"]));
 }
 
 #[test]

@@ -240,6 +240,25 @@ fn policies_survive_a_removal_but_not_a_purge() {
     machine.run("tartan get netpol deny && dpkg --purge tartan && test ! -e /var/lib/tartan");
 }
 
+#[test]
+fn the_last_member_of_a_mesh_keeps_its_objects_after_a_removal() {
+    let Some(cache) = cache() else { return };
+    let _lock = lock();
+    let machine = FreshMachine::start(&cache, Release::Bookworm, "n1", pack(&programs()).path());
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}";
+    machine.run(AGENT.1);
+    machine.run(&format!("tartan init --preset weave && echo '{policy}' | tartan apply -f -"));
+    // An agent that is down cannot leave, so it resumes with its copy.
+    machine.run("kill $(pidof tartand); while pidof tartand; do sleep 0.05; done; dpkg -r tartan");
+    machine.run(AGENT.1);
+    machine.run("timeout 20 sh -c 'until tartan get netpol deny; do sleep 0.1; done'");
+    let removed = machine.run("dpkg -r tartan 2>&1");
+    assert!(removed.contains("/var/lib/tartan/objects.yaml"), "{removed}");
+    machine.run(AGENT.1);
+    machine.run("tartan init --preset weave && tartan apply -f /var/lib/tartan/objects.yaml && tartan get netpol deny");
+    machine.run("dpkg --purge tartan && test ! -e /var/lib/tartan");
+}
+
 /// Simulates a Kubernetes node, where the agent has its own root file system but shares the node's `/run` and `/var/lib`.
 #[test]
 fn the_agent_of_a_container_outlives_the_package() {

@@ -10,6 +10,7 @@
 
 mod applications;
 mod changes;
+mod checks;
 mod churn;
 mod cut;
 mod flows;

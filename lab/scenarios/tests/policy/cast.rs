@@ -99,12 +99,23 @@ impl<'a> Cast<'a> {
 
     pub(crate) fn cluster(&self, drawn: &Cluster) -> Cluster {
         let of_node = |name: &&str| (name.parse().unwrap(), self.addresses_of_node(name));
+        let mut objects = Vec::from_iter(drawn.objects.iter().map(|object| self.object(object)));
+        // Agents refuse a policy whose tier is missing.
+        for name in ["first", "second"] {
+            if !objects
+                .iter()
+                .any(|it| matches!(it, PolicyObject::Tier(tier) if tier.metadata.name.as_str() == name))
+            {
+                let tier = json!({"apiVersion": "projectcalico.org/v3", "kind": "Tier", "metadata": {"name": name}, "spec": {}});
+                objects.push(PolicyObject::Tier(from_json(tier)));
+            }
+        }
         Cluster {
             namespaces: drawn.namespaces.clone(),
             nodes: NODES.iter().map(of_node).collect(),
             pods: (1..=9).map(|at| self.pod(drawn, at)).collect(),
             policies: drawn.policies.iter().map(|policy| self.policy(policy)).collect(),
-            objects: drawn.objects.iter().map(|object| self.object(object)).collect(),
+            objects,
             accounts: drawn.accounts.clone(),
             ..Cluster::default()
         }

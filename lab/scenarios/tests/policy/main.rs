@@ -10,6 +10,7 @@
 
 mod atomic;
 mod cast;
+mod first;
 mod objects;
 mod predictions;
 mod random;

@@ -16,7 +16,7 @@ use tartan_kernel::netns;
 use tartan_model::Family;
 use tartan_netlab::agent;
 use tartan_objects::core_v1::{Namespace, Pod};
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED_PORTS};
 use tartan_scenarios::{Lab, run_command};
 
@@ -126,6 +126,8 @@ impl Stage {
     }
 
     pub(crate) fn delete_all(&mut self) {
+        // A tier cannot be deleted before its policies.
+        self.applied.sort_by_key(|(kind, _)| *kind == PolicyObjectKind::Tier.into());
         for (kind, name) in std::mem::take(&mut self.applied) {
             self.take_away(kind, &name);
         }

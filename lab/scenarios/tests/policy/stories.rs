@@ -8,6 +8,8 @@ use tartan_scenarios::policy_traffic::questions::{self, Call, Question};
 
 /// Name prefixes of the test cases for policy APIs other than Kubernetes NetworkPolicy.
 const OTHER_API_PREFIXES: [&str; 3] = ["calico-", "cnp-", "istio-"];
+/// The test case whose policy names a missing tier. Only Kubernetes stores such a policy.
+const REFUSED: &str = "calico-tier-missing";
 
 #[test]
 fn policy_cases_pass_between_routed_pods() {
@@ -27,7 +29,7 @@ fn assert_cases_pass(attachment: &str, is_told: impl Fn(&Case) -> bool) {
     let [ipv4, ipv6] = Family::ALL.map(of);
     assert!(ipv4.len() >= 50, "{} stories", ipv4.len());
     let mut wrong = Vec::new();
-    for (ipv4, ipv6) in ipv4.iter().zip(&ipv6).filter(|(case, _)| is_told(case)) {
+    for (ipv4, ipv6) in ipv4.iter().zip(&ipv6).filter(|(case, _)| is_told(case) && case.name != REFUSED) {
         // A case that contains no addresses runs once for both families.
         if format!("{:?}", ipv4.steps) == format!("{:?}", ipv6.steps) {
             wrong.extend(run_case(&mut stage, ipv4, &Family::ALL));

@@ -64,7 +64,8 @@ fn labels_are_never_ignored_silently(hosts: &mut Hosts) {
     hosts.run("n1", "docker rm -f rider");
     hosts.wait_for("n1", "! tartan services | grep shared");
 
-    hosts.run("n1", &server(&format!("--network back {}", service("inner"))));
+    hosts.run("n1", &server(&format!("--name replica --network back {}", service("inner"))));
+    hosts.wait_for("n1", &fetch("replica", "inner"));
     hosts.run("n1", &server("--name worker --network back"));
     hosts.wait_for("n1", &fetch("worker", "inner"));
     let address = "$(tartan services | grep inner | grep -o '10[.][0-9.]*')";
@@ -110,4 +111,5 @@ fn members_of_podman_pods_are_replicas() {
     hosts.run("n1", "systemctl stop podman.socket; rm -f /run/podman/podman.sock");
     hosts.run("n1", &server(&format!("--network tartan {}", service("lost"))));
     hosts.wait_for("n1", &status_has("enable --now podman.socket"));
+    hosts.run("n1", "mkdir -p /run/systemd/system; tartan init --yes; test -S /run/podman/podman.sock");
 }

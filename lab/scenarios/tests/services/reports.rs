@@ -85,7 +85,7 @@ fn a_service_that_asks_for_something_taken_is_refused() {
         "typo",
         &json!({"externalTrafficPolicey": "Local", "ports": [{"port": 80, "targetport": 81}]}),
     ));
-    assert_eq!(mistyped.stderr.matches("is not a key of a Service").count(), 2, "{mistyped:?}");
+    assert!(mistyped.code == 2 && mistyped.stderr.contains("did you mean"), "{mistyped:?}");
 }
 
 #[test]

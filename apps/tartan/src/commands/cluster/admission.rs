@@ -6,6 +6,8 @@ use crate::client::kubectl::Kubectl;
 
 const KINDS: &str = "validatingadmissionpolicybinding,validatingadmissionpolicy";
 const NAME: &str = "tartan-agents";
+/// The policy that keeps the CRDs from being deleted together with the manifest.
+const CRD_PROTECTION: &str = "tartan-crds";
 
 /// Returns a warning if the admission policy is missing or cannot be checked.
 pub(crate) fn warning(cluster: &Kubectl) -> Option<String> {
@@ -16,15 +18,15 @@ pub(crate) fn warning(cluster: &Kubectl) -> Option<String> {
             Some(format!("Kubernetes before 1.30 has no admission policies, {risk}"))
         }
         Err(failure) if failure.message.contains("(NotFound)") => Some(format!(
-            "the admission policy {NAME} is missing, {risk}; apply the manifest with --set admissionPolicy=true"
+            "the admission policy {NAME} is missing, {risk}; apply the manifest without admissionPolicy=false"
         )),
         Err(failure) => Some(format!("cannot check the admission policy {NAME}: {}", failure.message)),
     }
 }
 
-/// Deletes the admission policy, if the cluster has it.
+/// Deletes the admission policies that the cluster has.
 pub(super) fn remove(cluster: &Kubectl) -> Result<(), Failure> {
-    match cluster.run(&["delete", KINDS, NAME, "--ignore-not-found"], &[]) {
+    match cluster.run(&["delete", KINDS, NAME, CRD_PROTECTION, "--ignore-not-found"], &[]) {
         Err(failure) if !lacks_kind(&failure) => Err(failure),
         _ => Ok(()),
     }

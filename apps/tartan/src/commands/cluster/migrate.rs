@@ -2,12 +2,13 @@
 
 mod calico;
 mod daemon_set;
+mod definitions;
 mod flannel;
 mod installation;
 mod leftovers;
 mod node;
 mod objects;
-mod policies;
+pub(in crate::commands) mod policies;
 mod previous;
 mod reach;
 mod readiness;
@@ -73,7 +74,7 @@ fn find_previous(cluster: &Kubectl) -> Result<Option<Box<dyn Previous>>> {
     let is_daemon = |container: &_| flannel::is_daemon(container) || calico::is_daemon(container);
     let Some(daemon_set) = DaemonSet::find(cluster, is_daemon)? else { return Ok(None) };
     if daemon_set.containers().any(flannel::is_daemon) {
-        return Ok(Some(Box::new(flannel::Flannel::new(daemon_set)?)));
+        return Ok(Some(Box::new(flannel::Flannel::new(daemon_set, policies::exist(cluster)?)?)));
     }
     Ok(Some(Box::new(calico::Calico::read(cluster, daemon_set)?)))
 }
@@ -146,6 +147,9 @@ fn finish(cluster: &Kubectl, shared: &Shared, args: &Migrate, previous: Option<&
     let removed = leftovers.by_kind();
     let outcome = json!({"removed": removed});
     if removed.is_empty() {
+        if !args.dry_run {
+            definitions::add_dns_names(cluster)?;
+        }
         return shared.show(&outcome, || "nothing is left of the previous network\n".into());
     }
     say(format_args!(
@@ -172,6 +176,7 @@ fn finish(cluster: &Kubectl, shared: &Shared, args: &Migrate, previous: Option<&
     let before = kept()?;
     say(format_args!("removing them, and waiting for their pods to end"));
     leftovers.remove(cluster)?;
+    definitions::add_dns_names(cluster)?;
     let lost = Names::of(&before - &kept()?);
     ensure!(
         lost.count() == 0,

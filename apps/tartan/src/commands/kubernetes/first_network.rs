@@ -258,7 +258,7 @@ mod tests {
         };
         assert_eq!(
             created("{}", &[]),
-            json!({"preset": "flannel", "fastPath": "auto", "flowLog": true, "lookupRenewal": true, "announceOnAllInterfaces": true, "dockerUserRules": true, "missingPolicyTypes": "both", "authentication": "nodeKeys", "wireguardFallback": true})
+            json!({"preset": "flannel", "egressToNode": "policy", "fastPath": "auto", "flowLog": true, "lookupRenewal": true, "announceOnAllInterfaces": true, "dockerUserRules": true, "missingPolicyTypes": "both", "authentication": "nodeKeys", "wireguardFallback": true})
         );
         assert_eq!(created("{authentication: password}", &[]).get("wireguardFallback"), None);
         assert_eq!(created("{preset: weave}", &[])["encryption"], "required");

@@ -26,6 +26,8 @@ pub(super) const OWN_CRDS: [&str; 5] = [
     include_str!("../../../../../deploy/chart/crds/nodeendpoints.yaml"),
     include_str!("../../../../../deploy/chart/crds/addressblocks.yaml"),
 ];
+/// Protects the CRDs that hold users' objects. Helm needs no such policy, because it never deletes CRDs.
+const CRD_PROTECTION: &str = include_str!("../../../../../deploy/crd-protection.yaml");
 /// The CRDs of the Calico objects that the agent reads. They are not part of the manifest, because applying them would replace
 /// the CRDs that Calico installed.
 pub(super) const CALICO_CRDS: &str = include_str!("../../../../../deploy/calico-crds.yaml");
@@ -34,16 +36,16 @@ pub(super) const CALICO_CRDS: &str = include_str!("../../../../../deploy/calico-
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  tartan manifest --set admissionPolicy=true | kubectl apply -f -
+  tartan manifest | kubectl apply -f -
   tartan manifest --preset canal --set mtu=1400 >tartan.yaml
   tartan manifest --set 'pools=[{cidr: 10.7.0.0/16}]' --set image=registry.example.com/tartan:0.4.0
   tartan manifest --set metrics=true --set secrets=[bgp-passwords]
   # only in clusters where Calico was never installed
   tartan manifest --calico-crds | kubectl create -f -
 
---set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, arpRateLimit, installerTtlSeconds, secrets, admissionPolicy, loadBalancers, changeFeed, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, wireguardPort, resources and tolerations. On Kubernetes 1.30 or later, set admissionPolicy=true, which limits each agent to its own node. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
+--set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, arpRateLimit, installerTtlSeconds, secrets, admissionPolicy, loadBalancers, changeFeed, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, wireguardPort, resources and tolerations. Before Kubernetes 1.30, set admissionPolicy=false. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
 pub(crate) struct Manifest {
-    /// The network's preset: flannel; canal, which adds network policy; calico, with BGP routing; or weave,
+    /// The network's preset: flannel; canal, with routed pods; calico, with BGP routing; or weave,
     /// one encrypted Ethernet segment [default: flannel in a new cluster]
     #[arg(long, value_parser = preset)]
     preset: Option<Preset>,
@@ -71,7 +73,8 @@ pub(crate) fn print_manifest(output: Output, args: &Manifest) -> Result<()> {
 
 fn manifest(args: &Manifest) -> Result<String> {
     let preset = args.preset.map(|preset| Setting { key: "preset".into(), value: json!(preset) });
-    let (values, network) = values::with_settings(preset.into_iter().chain(args.settings.iter().cloned()))?;
+    let (mut values, network) =
+        values::with_settings(preset.into_iter().chain(args.settings.iter().cloned()))?;
     network.spec.check_retired_values().map_err(|error| Usage(error.to_string()))?;
     let network = network.resolve().map_err(|error| Usage(error.to_string()))?;
     if network.encryption != Encryption::Off && network.authentication == Some(Authentication::Password) {
@@ -81,9 +84,14 @@ fn manifest(args: &Manifest) -> Result<String> {
              --from-file=./password"
         ));
     }
+    let has_admission_policies = values.get("admissionPolicy") != Some(&json!(false));
+    if let Some(value) = values.get_mut("admissionPolicy") {
+        *value = has_admission_policies.into();
+    }
     let objects =
         TEMPLATES.map(|template| fill_in(template, &values)).into_iter().filter(|text| !text.is_empty());
     let parts = objects.chain(OWN_CRDS.map(str::to_owned));
+    let parts = parts.chain(has_admission_policies.then(|| CRD_PROTECTION.to_owned()));
     Ok(parts.collect::<Vec<_>>().join("---\n"))
 }
 
@@ -112,7 +120,7 @@ mod tests {
         let text = manifest_of(&[]).unwrap();
         assert_generated_file("deploy/tartan.yaml", &text);
         let own = text.split("kind: CustomResourceDefinition").next().unwrap();
-        assert!(own.lines().count() < 500 && !text.contains("{{"), "{own}");
+        assert!(own.lines().count() < 700 && !text.contains("{{"), "{own}");
     }
 
     #[test]
@@ -210,7 +218,7 @@ mod tests {
         let binding = |words| find(words, "ClusterRoleBinding", "tartan-load-balancer")["subjects"].take();
         assert!(binding(&[]).is_null() && binding(&["loadBalancers=true"]).is_array());
         let policy = |words| find(words, "ValidatingAdmissionPolicy", "tartan-agents");
-        assert!(policy(&[]).is_null() && policy(&["admissionPolicy=true"]).is_object());
+        assert!(policy(&[]).is_object() && policy(&["admissionPolicy=false"]).is_null());
     }
 
     #[test]
@@ -236,10 +244,9 @@ mod tests {
     }
 
     #[test]
-    fn obsolete_services_setting_is_still_accepted() {
-        let usual = manifest_of(&[]).unwrap();
+    fn obsolete_services_setting_is_refused() {
         for word in ["services=true", "services=false"] {
-            assert_eq!(manifest_of(&[word]).unwrap(), usual, "{word}");
+            assert!(manifest_of(&[word]).is_err(), "{word}");
         }
     }
 

@@ -247,9 +247,10 @@ fn schema_violations(value: &Value, schema: &Value, at: &str) -> Vec<String> {
         _ => true,
     };
     let is_listed = schema["enum"].as_array().is_none_or(|words| words.contains(value));
-    let number = value.as_i64().unwrap_or_default();
-    let is_within = schema["minimum"].as_i64().is_none_or(|least| number >= least)
-        && schema["maximum"].as_i64().is_none_or(|most| number <= most);
+    let is_within = value.as_i64().is_none_or(|number| {
+        schema["minimum"].as_i64().is_none_or(|least| number >= least)
+            && schema["maximum"].as_i64().is_none_or(|most| number <= most)
+    });
     if !is_right || !is_listed || !is_within {
         return vec![format!("{at}: {value} does not match {schema}")];
     }

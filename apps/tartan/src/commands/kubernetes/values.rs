@@ -15,7 +15,7 @@ use crate::input::usage::{Usage, preset};
 
 const DEFAULTS: &str = include_str!("../../../../../deploy/chart/values.yaml");
 /// Obsolete setting that allowed agents to read Services. Agents now always have this permission, because policies can refer to
-/// Services. The setting is still accepted, but has no effect.
+/// Services. `--set` refuses it, so that it does not turn on the network's key of that name. Helm may still have it stored.
 pub(super) const OBSOLETE_KEY: &str = "services";
 /// Maximum length of a Secret's name. The name becomes part of a volume name, which is limited to 63 characters.
 pub(super) const MAX_SECRET: usize = 56;
@@ -100,10 +100,8 @@ pub(super) fn with_settings(settings: impl Iterator<Item = Setting>) -> Result<(
     let mut names_api_port = false;
     for Setting { key, value } in settings {
         if key == OBSOLETE_KEY {
-            crate::output::say(format_args!(
-                "warning: --set {OBSOLETE_KEY} has no effect; to replace kube-proxy, use --set network.services=true"
-            ));
-            continue;
+            let advice = "remove it, or replace kube-proxy with --set network.services=true";
+            return Err(Usage(format!("--set {OBSOLETE_KEY} has no effect; {advice}")).into());
         }
         if let Some(word) = value.as_str().filter(|_| key == "preset") {
             preset(word).map_err(|error| Usage(format!("--set preset: {error}")))?;

@@ -5,23 +5,20 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
-use tartan_api::explain::{Explain, RuleName, Target, Verdict};
+use tartan_api::explain::{Explain, Party, RuleName, Target, Verdict};
 use tartan_model::{Family, ProtocolNumber};
 use tartan_objects::http::HttpRequest;
 use tartan_objects::object;
 
 use crate::args::icmp;
 use crate::input::files::{self, BadInput};
-use crate::output::say;
-use tartan_objects::object::Object;
-use tartan_policy::analysis::OfflineCluster;
 
 /// A test case: a connection and its expected verdict.
 pub(crate) struct Expected {
     /// Location of the test case, as `FILE:LINE`.
-    place: String,
+    pub(super) place: String,
     written: Written,
-    asked: Explain,
+    pub(super) asked: Explain,
 }
 
 #[derive(Deserialize)]
@@ -66,11 +63,6 @@ pub(crate) struct Difference {
 pub(crate) fn read(path: &Path) -> Result<Vec<Expected>, BadInput> {
     let (file, text) = files::text(path).map_err(BadInput::File)?;
     let parts = object::documents(&text);
-    if parts.is_empty() {
-        return Err(BadInput::File(format!(
-            "{file}: no test cases found; write a list of connections with their expected verdicts"
-        )));
-    }
     let mut all = Vec::new();
     let aliases = object::AliasBudget::default();
     for part in parts {
@@ -93,6 +85,11 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Expected>, BadInput> {
                 Err(reason) => return Err(BadInput::File(format!("{place}: {reason}"))),
             }
         }
+    }
+    if all.is_empty() {
+        return Err(BadInput::File(format!(
+            "{file}: no test cases found; write a list of connections with their expected verdicts"
+        )));
     }
     Ok(all)
 }
@@ -125,43 +122,24 @@ impl Written {
     }
 }
 
-/// Warns if a verdict may be wrong because the files lack the addresses of some nodes. This matters only if a policy has the
-/// peer `nodes` and a test case gives its destination as an IP address.
-pub(super) fn warn_of_unknown_nodes(cases: &[Expected], objects: &[Object], site: &OfflineCluster) {
-    let selects_nodes = |object: &Object| matches!(object, Object::Policy(policy) if policy.cluster_policy().is_some_and(|spec| spec.selects_nodes()));
-    let by_address =
-        cases.iter().find(|case| matches!(case.asked.destination, tartan_api::explain::Party::Address(_)));
-    if let Some(case) =
-        by_address.filter(|_| objects.iter().any(selects_nodes) && !site.knows_node_addresses())
-    {
-        say(format_args!(
-            "warning: {}: a policy has the peer `nodes`, but the files do not give the addresses of all nodes; add the output of \
-             kubectl get nodes -o yaml",
-            case.place
-        ));
-    }
-}
-
-/// Warns if a verdict depends on a pod's IP address, and the files do not contain that address.
-pub(super) fn warn_of_unknown_addresses(cases: &[Expected], site: &OfflineCluster) {
-    let mut uncertain =
-        cases.iter().filter_map(|case| Some((&case.place, site.unknown_address(&case.asked)?)));
-    let Some((place, pod)) = uncertain.next() else { return };
-    let more = match uncertain.count() {
-        0 => String::new(),
-        more => format!(" ({more} more cases are affected)"),
-    };
-    say(format_args!(
-        "warning: {place}: the verdict depends on the address of {pod}, which is unknown{more}; add status.podIPs to the Pod, as \
-         in the output of kubectl get pods -o yaml"
-    ));
-}
-
 fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
 impl Expected {
+    /// Takes a server such as `api.example.com` as a DNS name, if `is_unknown` says that no pod has that name.
+    pub(super) fn by_name_if(mut self, is_unknown: impl FnOnce(&Party) -> bool) -> Expected {
+        if let Party::Pod(pod) = &self.asked.destination
+            && pod.name.as_str().contains('.')
+            && !self.written.to.contains('/')
+            && let Ok(name) = pod.name.as_str().parse()
+            && is_unknown(&self.asked.destination)
+        {
+            self.asked.destination = Party::Name(name);
+        }
+        self
+    }
+
     /// Evaluates the connection with `ask`. Returns the difference, or `None` if the verdict is the expected one.
     ///
     /// # Errors

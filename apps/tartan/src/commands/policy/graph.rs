@@ -39,6 +39,7 @@ struct Group<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Section<'a> {
     Addresses,
+    Names,
     Namespace(&'a str),
     Nodes,
     Mixed,
@@ -105,7 +106,9 @@ impl<'a> Graph<'a> {
             Some(GraphFocus::Namespace(name)) => group.section == Section::Namespace(name.as_str()),
             Some(GraphFocus::Pod(pod)) => group.names == [pod.to_string()],
         };
-        (client != server || client.count > 1) && (is_covered(client) || is_covered(server))
+        // Names have edges only from the clients whose rules name them.
+        let has_names = client.section == Section::Names || server.section == Section::Names;
+        !has_names && (client != server || client.count > 1) && (is_covered(client) || is_covered(server))
     }
 
     /// Returns the pairs of client and server whose ports are shown.
@@ -129,6 +132,7 @@ impl<'a> Group<'a> {
             Some(namespace) => Section::Namespace(namespace),
             None if all(is_address) => Section::Addresses,
             None if all(|name| name.starts_with("node:")) => Section::Nodes,
+            None if all(|name| name.contains('.') && !name.contains(['/', ':'])) => Section::Names,
             None => Section::Mixed,
         };
         Group { section, names: &group.names, count: group.count }
@@ -171,6 +175,7 @@ impl Section<'_> {
     fn title(&self) -> &str {
         match self {
             Section::Addresses => "IP addresses",
+            Section::Names => "DNS names",
             Section::Namespace(name) => name,
             Section::Nodes => "Nodes",
             Section::Mixed => "Mixed",

@@ -106,9 +106,6 @@ pub(crate) fn run(shared: &Shared, args: &PromoteArgs) -> Result<ExitCode> {
         Store::Kubernetes(kubectl) => promotion.write_to_kubernetes(kubectl),
     };
     written.context("the promotion is incomplete; run the command again")?;
-    if let Store::Agent(agent) = &store {
-        agent.wait_for_all()?;
-    }
     let describe = |(kind, policy): &Document| format!("{kind} {}", full_name(policy));
     let [promoted, deleted]: [Vec<String>; 2] =
         [policies.iter().map(describe).collect(), promotion.deleted.iter().map(describe).collect()];
@@ -116,6 +113,9 @@ pub(crate) fn run(shared: &Shared, args: &PromoteArgs) -> Result<ExitCode> {
         let enforced = promoted.iter().map(|name| format!("{name} enforced\n"));
         enforced.chain(deleted.iter().map(|name| format!("{name} deleted\n"))).collect()
     })?;
+    if let Store::Agent(agent) = &store {
+        agent.wait_for_all()?;
+    }
     say(format_args!("note: `tartan flows --denied --since 5m` lists what is denied now"));
     Ok(ExitCode::SUCCESS)
 }

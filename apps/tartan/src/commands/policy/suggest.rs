@@ -308,6 +308,11 @@ fn check(log: &ClusterLog, pods: &CurrentPods<'_>, objects: Vec<Object>, edges: 
     let observed =
         if cut.is_empty() { "none of that traffic is denied" } else { "some of that traffic is denied" };
     say(format_args!("note: plan: {observed}; {}", table::changed_verdicts(&plan)));
+    if plan.left_out > 0 || !plan.not_compared.is_empty() {
+        say(format_args!(
+            "warning: plan: some possible connections were not compared; `tartan plan -f` lists them"
+        ));
+    }
     if !plan.connections.is_empty() {
         say(format_args!("warning: plan: {} established connections would be cut", plan.connections.len()));
     }

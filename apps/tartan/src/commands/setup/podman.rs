@@ -3,12 +3,15 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result};
 use tartan_api::netavark::{FILE, network_file};
 use toml::Table;
 
 use super::runtime;
+use crate::client::subprocess;
+use crate::input::prompt::Prompt;
 
 /// Directory of podman's network definitions, relative to the root.
 pub(crate) const NETWORKS: &str = "etc/containers/networks";
@@ -35,6 +38,27 @@ pub(super) fn describe(root: &Path, network: &str, socket: &Path) -> Result<Opti
         .and_then(|()| fs::write(&path, network_file(network, socket)))
         .with_context(|| format!("cannot write {}", path.display()))?;
     Ok(Some(path))
+}
+
+pub(super) const SOCKET_ENABLED: &str =
+    "podman.socket was enabled, because the agent reads containers' labels through it";
+
+/// Enables podman's API socket, unless it exists or systemd does not run. Returns true if it did.
+///
+/// # Errors
+/// Fails if the user declines, or if `systemctl` fails.
+pub(super) fn enable_socket(root: &Path, prompt: Prompt) -> Result<bool> {
+    if root.join("run/podman/podman.sock").exists() || !root.join("run/systemd/system").exists() {
+        return Ok(false);
+    }
+    let failure = "policies cannot see the labels of podman's containers until you run `systemctl enable --now podman.socket`";
+    let question =
+        "Network policies need the labels of podman's containers, so podman.socket will be enabled.";
+    anyhow::ensure!(prompt.confirm(|| Some(question.into())).is_ok(), failure);
+    let mut enable = Command::new("systemctl");
+    subprocess::output(enable.args(["enable", "--now", "podman.socket"]), &[], "systemctl")
+        .context(failure)?;
+    Ok(true)
 }
 
 /// Returns a warning if podman supports no plugins and does not use CNI. The user must switch the backend manually, because

@@ -101,6 +101,10 @@ impl Files {
         files.take_database(places);
         files.take_unused_database(places);
         files.ours.extend(STATE.iter().map(|name| places.state.join(name)).filter(|path| is_there(path)));
+        if !places.keep_store {
+            files.ours.extend(Some(places.state.join(store::SAVED_OBJECTS)).filter(|path| is_there(path)));
+        }
+        files.keep_mesh_copy(places);
         let config = places.config.iter().map(|path| {
             format!("{}: the configuration, which is removed only when the package is purged", path.display())
         });
@@ -137,6 +141,21 @@ impl Files {
             Some(_) => keep("the cluster's store, which other nodes still use"),
             None => keep("the cluster's store, which cannot be read"),
         }
+    }
+
+    /// Keeps the mesh's database and the keys that open it, unless an agent has left the mesh and deleted its key.
+    fn keep_mesh_copy(&mut self, places: &AgentPaths) {
+        let key = places.state.join("mesh.key");
+        if !store::keeps_mesh_objects(places) || !is_there(&key) {
+            return;
+        }
+        let copy = places.state.join("mesh.db");
+        let needed = [database(&copy), vec![key, places.id(), places.state.join("sleeve.key")]].concat();
+        self.ours.retain(|path| !needed.contains(path));
+        self.kept.push(format!(
+            "{}: this node's copy of the mesh's objects, if the node cannot leave the mesh",
+            copy.display()
+        ));
     }
 
     /// Handles the default SQLite store, which an agent creates at its first start, if the node now uses another store.

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::Context;
 use serde::Deserialize;
 use tartan_api::verb::{ReleasedBlock, Uninstalled};
 use tartan_model::NodeId;
@@ -12,9 +13,13 @@ use tartan_store::{BlockKey, EntryKey, NODES, Sqlite, Store, StoreError, blocks_
 use tartan_store_etcd::{Etcd, EtcdUrl};
 
 use super::places::{AgentPaths, KUBERNETES};
+use crate::client::agent::Agent;
+use crate::commands::get;
 
 /// Value of the `store` setting that selects the gossip store, which the nodes replicate among themselves.
 const GOSSIP: &str = "gossip";
+/// The file in the state directory that holds a mesh's objects after the package was removed.
+pub(crate) const SAVED_OBJECTS: &str = "objects.yaml";
 
 /// The node ID as the agent saves it in `node.json`.
 #[derive(Deserialize)]
@@ -72,6 +77,30 @@ pub(crate) fn plan(places: &AgentPaths, has_agent: bool) -> Option<String> {
         Ok((false, 0)) => None,
         Ok((_, blocks)) => Some(format!("node {id} leaves the cluster and releases {blocks} blocks")),
     }
+}
+
+/// Returns true if this node's copy of a mesh's objects must outlive the package. No member can know that it is not the last
+/// one, because the others may be removed at the same time.
+pub(crate) fn keeps_mesh_objects(places: &AgentPaths) -> bool {
+    places.keep_store && places.store == GOSSIP
+}
+
+/// Writes the mesh's objects to a file, because the agent deletes its copy when it leaves. Returns a note that names the file.
+///
+/// # Errors
+/// Fails if the objects cannot be read or written.
+pub(crate) fn save_mesh_objects(places: &AgentPaths) -> anyhow::Result<Option<String>> {
+    if !keeps_mesh_objects(places) {
+        return Ok(None);
+    }
+    let objects = get::export(&Agent::Socket(places.socket())).context("cannot save the mesh's objects")?;
+    if objects.is_empty() {
+        return Ok(None);
+    }
+    let path = places.state.join(SAVED_OBJECTS);
+    tartan_files::replace(&path, objects.as_bytes(), 0o600)
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(Some(format!("{}: the mesh's networks and policies; `tartan apply -f` restores them", path.display())))
 }
 
 /// Returns whether the store has an entry for this node, and the number of blocks that the node holds.

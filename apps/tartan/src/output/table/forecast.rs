@@ -41,6 +41,9 @@ pub(super) fn connections(plan: &Plan) -> String {
     if plan.left_out > 0 {
         text += &format!("\n{} more groups of pods and addresses were not compared\n", plan.left_out);
     }
+    for what in &plan.not_compared {
+        text += &format!("\nnot compared: {}\n", super::clean(what));
+    }
     text
 }
 
@@ -62,7 +65,10 @@ fn verdicts(changes: &[&VerdictChange]) -> String {
         let rule = match (&change.rule, change.after) {
             (Some(rule), _) => name(rule, true),
             (None, Verdict::Allow) => "no policy denies it".into(),
-            (None, Verdict::Deny) => "the Service has no endpoint for this client".into(),
+            (None, Verdict::Deny) if change.to.names.iter().any(|name| name.starts_with("service:")) => {
+                "the Service has no endpoint for this client".into()
+            }
+            (None, Verdict::Deny) => "other machines reach only published ports".into(),
         };
         let source_port =
             change.source_port.map_or(String::new(), |port| format!(" (source ports such as {port})"));

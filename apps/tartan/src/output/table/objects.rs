@@ -101,7 +101,7 @@ impl Rows for ClusterNetwork {
                     MtuChoice::Bytes(mtu) => mtu.to_string(),
                 },
                 format!("{:?}", network.preset).to_lowercase(),
-                yes(network.policy),
+                yes(network.enforces_policies()),
                 format!("{:?}", network.encryption).to_lowercase(),
             ],
             Err(error) => vec![name, format!("unsupported: {error}")],

@@ -14,6 +14,7 @@ use serde_json::Value;
 use tartan_decide::{ServiceUpdate, Update};
 use tartan_model::{Cidr, NodeId, ObjectName};
 use tartan_objects::apiserver::{AddressBlock, IpamBlock, KubeNode, NodeEndpoints, NodeState};
+use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_services::{EndpointSlice, Service};
 use tartan_store_kube::Event;
@@ -30,7 +31,7 @@ use crate::cluster::kube::object::{ReadObject, Subject};
 use crate::cluster::kube::remote_pod_watch::{FeedEvent, RemotePodWatch};
 use crate::cluster::kube::resources::Group;
 use crate::cluster::kube::twins::GroupMerger;
-use crate::cluster::kube::unreadable::Unreadable;
+use crate::cluster::kube::unreadable::{Unreadable, UnreadableObjects};
 use crate::cluster::kube::writer::{Follow, Write};
 use crate::cluster::kube::{acceptance, may_use_pod_cidrs, migration, remote_pods, resources};
 use crate::cluster::{ClusterCommand, ClusterEvent, FeedStatus, KubeFindings};
@@ -218,11 +219,15 @@ impl Reader {
         if !self.pending.is_empty() {
             return;
         }
-        let (used, unused_objects) = self.unreadable.split();
+        let UnreadableObjects { used, unused: unused_objects, policies } = self.unreadable.split();
         let is_complete = used.is_empty();
         self.report(ClusterEvent::Unreadable(used));
         let unavailable_api = self.unavailable_api.clone();
-        self.report(ClusterEvent::Findings(KubeFindings { unused_objects, unavailable_api }));
+        self.report(ClusterEvent::Findings(KubeFindings {
+            unused_objects,
+            unreadable_policies: policies,
+            unavailable_api,
+        }));
         if is_complete && !std::mem::replace(&mut self.is_synced, true) {
             self.write(Write::Synced);
             self.connection.confirm();
@@ -245,17 +250,26 @@ impl Reader {
         self.connection.report(event);
     }
 
-    fn update(&self, updates: impl IntoIterator<Item = Update>) {
+    fn update(&mut self, updates: impl IntoIterator<Item = Update>) {
         for update in updates {
-            let is_policy = match &update {
-                Update::Policy(..) => true,
-                Update::PolicyObject(kind, ..) => *kind != PolicyObjectKind::Service,
-                _ => false,
+            let (kind, exists) = match &update {
+                Update::Policy(_, policy) => (ObjectKind::NetworkPolicy, policy.is_some()),
+                Update::PolicyObject(kind, _, object) if *kind != PolicyObjectKind::Service => {
+                    (ObjectKind::Policy(*kind), object.is_some())
+                }
+                _ => {
+                    self.report(ClusterEvent::Update(update));
+                    continue;
+                }
             };
-            if is_policy && self.is_synced {
-                self.report(ClusterEvent::PolicyUpdate(update));
-            } else {
+            if exists && kind.is_network_policy() {
+                self.remote_pods.demand.note_policy();
+                self.watch_remote_pods();
+            }
+            if !self.is_synced {
                 self.report(ClusterEvent::Update(update));
+            } else if let Some(event) = self.remote_pods.demand.pass(ClusterEvent::PolicyUpdate(update)) {
+                self.report(event);
             }
         }
     }
@@ -546,7 +560,7 @@ impl Reader {
         }
         if let Some(network) = versions.last().filter(|network| may_use_pod_cidrs(&network.name)) {
             self.write(Write::IgnorePodCidrs(network.ignore_pod_cidrs));
-            let has_policy = versions.iter().any(|network| network.policy);
+            let has_policy = versions.iter().any(Network::enforces_policies);
             let updates = self.migration.take_network(network.clone(), has_policy, &mut self.nodes);
             self.update_migration(updates);
         }
@@ -558,6 +572,8 @@ impl Reader {
         let has_changed = self.unreadable.note(ObjectKind::ClusterNetwork, name, blocks)
             | self.unreadable.set_uses_bgp(name, versions.iter().any(|network| network.bgp.is_some()));
         let needs_pods = proposal.as_ref().is_some_and(|it| remote_pods::are_needed(it, &versions));
+        let is_on_demand = versions.iter().any(|network| network.policy_on_demand);
+        self.remote_pods.demand.set_on_demand(name, is_on_demand);
         self.remote_pods.demand.set_network(name, needs_pods, Instant::now());
         self.watch_remote_pods();
         let change = name.parse().ok().map(|name| ClusterEvent::ProposedNetwork(name, proposal));
@@ -578,8 +594,7 @@ impl Reader {
         if let Some(why) = &complaint {
             warn!("{kind} {name} is invalid or unsupported: {why}");
         }
-        // Ordinary users write Pods and policies, so errors in those must not block the initial sync.
-        let has_changed = is_admin_only(kind) && self.unreadable.note(kind, name, complaint.as_deref());
+        let has_changed = !is_workload(kind) && self.unreadable.note(kind, name, complaint.as_deref());
         if matches!(&update, Some(Update::Object(_, Some(object))) if announces_services(object)) {
             self.follow_services();
         }
@@ -615,6 +630,11 @@ impl Reader {
         if let Some(why) = &complaint {
             warn!("{} {name} is invalid or unsupported: {why}", ObjectKind::Policy(kind));
         }
+        // Istio reports the errors in its own objects.
+        let is_reported = kind != PolicyObjectKind::AuthorizationPolicy;
+        if is_reported && self.unreadable.note_policy(kind, group, &name, complaint.as_deref()) {
+            self.report_sync_state();
+        }
         let updates = match update {
             Some(Update::PolicyObject(_, _, object)) => self.twins.take(group, kind, &name, object),
             _ if complaint.is_none() => self.twins.take(group, kind, &name, None),
@@ -636,12 +656,9 @@ impl Reader {
     }
 }
 
-/// Returns true if only cluster administrators write objects of this kind.
-fn is_admin_only(kind: ObjectKind) -> bool {
-    !matches!(
-        kind,
-        ObjectKind::NetworkPolicy | ObjectKind::Namespace | ObjectKind::Pod | ObjectKind::ServiceAccount
-    )
+/// Returns true for the kinds that only describe pods. The API server validates them.
+fn is_workload(kind: ObjectKind) -> bool {
+    matches!(kind, ObjectKind::Namespace | ObjectKind::Pod | ObjectKind::ServiceAccount)
 }
 
 /// Returns true for a BGPConfiguration with Service ranges to announce, and for an IPPool for load balancers.

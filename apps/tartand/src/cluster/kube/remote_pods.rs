@@ -19,12 +19,16 @@ const LINGER: Duration = Duration::from_secs(30);
 pub(super) struct RemotePods {
     /// The names of the networks that need the watch.
     networks: BTreeSet<String>,
+    /// The names of the networks that need the watch once a policy exists.
+    on_demand: BTreeSet<String>,
     gateways: GatewaySelectors,
+    /// True once a network policy has existed.
+    has_seen_policy: bool,
     /// The time at which a command or a network last needed it.
     last_used: Option<Instant>,
     is_watching: bool,
     is_listed: bool,
-    /// Changes of networks that wait for the list, in order.
+    /// Changes of networks and policies that wait for the list, in order.
     deferred: Vec<ClusterEvent>,
 }
 
@@ -58,6 +62,24 @@ impl RemotePods {
         }
     }
 
+    /// Records that a network policy exists, which turns on policy in the networks that have it on demand.
+    pub(super) fn note_policy(&mut self) {
+        self.has_seen_policy = true;
+    }
+
+    /// Records whether a network enforces policies once one exists.
+    pub(super) fn set_on_demand(&mut self, name: &str, is_on_demand: bool) {
+        if is_on_demand {
+            self.on_demand.insert(name.into());
+        } else {
+            self.on_demand.remove(name);
+        }
+    }
+
+    fn has_network_in_need(&self) -> bool {
+        !self.networks.is_empty() || self.has_seen_policy && !self.on_demand.is_empty()
+    }
+
     /// Records an EgressGateway, or its deletion.
     pub(super) fn set_gateway(&mut self, name: &str, object: Option<&Object>, now: Instant) {
         if let Some(Object::EgressGateway(gateway)) = object {
@@ -89,7 +111,7 @@ impl RemotePods {
     }
 
     fn are_wanted(&self, now: Instant) -> bool {
-        !self.networks.is_empty()
+        self.has_network_in_need()
             || self.gateways.is_selected
             || !self.deferred.is_empty()
             || self.last_used.is_some_and(|at| now < at + LINGER)
@@ -103,7 +125,7 @@ impl RemotePods {
     /// Returns true if the caller must end the watch, and forget the pods.
     pub(super) fn stop(&mut self, now: Instant) -> bool {
         if !self.are_wanted(now) {
-            *self = RemotePods { gateways: std::mem::take(&mut self.gateways), ..RemotePods::default() };
+            (self.last_used, self.is_watching, self.is_listed) = (None, false, false);
         }
         !self.is_watching
     }
@@ -116,10 +138,10 @@ impl RemotePods {
         self.is_listed
     }
 
-    /// Returns a network's change, unless it must wait for the list. Policies that took effect earlier would deny the
+    /// Returns a change of a network or policy, unless it must wait for the list. Policies that took effect earlier would deny the
     /// traffic of the pods that are still unknown.
     pub(super) fn pass(&mut self, change: ClusterEvent) -> Option<ClusterEvent> {
-        if self.is_listed || self.networks.is_empty() && self.deferred.is_empty() {
+        if self.is_listed || !self.has_network_in_need() && self.deferred.is_empty() {
             return Some(change);
         }
         self.deferred.push(change);
@@ -151,6 +173,17 @@ mod tests {
         pods.finish_list();
         assert!(!pods.stop(now + LINGER / 2) && pods.is_listed());
         assert!(pods.stop(now + LINGER) && !pods.is_listed());
+    }
+
+    #[test]
+    fn the_first_policy_waits_for_the_list_if_a_network_has_policy_on_demand() {
+        let (mut pods, now) = (RemotePods::default(), Instant::now());
+        pods.note_policy();
+        assert!(!pods.start(now), "every network says `policy: false`");
+        pods.set_on_demand("default", true);
+        assert!(pods.start(now) && pods.pass(change()).is_none());
+        assert_eq!(pods.finish_list().len(), 1);
+        assert!(!pods.stop(now + 2 * LINGER));
     }
 
     #[test]

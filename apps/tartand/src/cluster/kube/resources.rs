@@ -14,7 +14,7 @@ const CLUSTER_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha2";
 const ISTIO: [&str; 2] = ["/apis/security.istio.io/v1", "/apis/security.istio.io/v1beta1"];
 
 /// One of Calico's two API groups.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Group {
     /// `projectcalico.org/v3`, Calico's public API. Also stands for the only group of a kind that is not Calico's.
     Api,

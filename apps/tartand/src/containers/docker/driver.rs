@@ -249,11 +249,13 @@ impl Driver {
         let listed = self.identify(asked);
         // The watcher finds out later which drivers the other networks have.
         let is_only_network = listed.as_ref().is_some_and(|it| it.networks().count() <= 1);
-        let identity = listed.and_then(|it| Some((it.pod()?, valid_labels(it.labels.unwrap_or_default()))));
+        let identity = listed.and_then(|it| Some((it.pod()?, it.labels.unwrap_or_default())));
         let awaits_labels = identity.is_none() && self.docker.is_some();
         let placeholder = || pod_name_for("", &key.container).map(|pod| (pod, BTreeMap::new()));
-        let (pod, mut labels) =
+        let (pod, labels) =
             identity.map_or_else(placeholder, Ok).map_err(|error| invalid(error.to_string()))?;
+        let mut labels =
+            valid_labels(labels).map_err(|error| invalid(format!("container {pod}: {error}")))?;
         // Labels from the endpoint's options override the container's labels.
         labels.extend(endpoint.options.labels);
         let ip = endpoint.ips.first().copied();

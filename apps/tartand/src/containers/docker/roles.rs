@@ -2,7 +2,6 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 
 use nix::libc::{SIGKILL, SIGTERM};
 use nix::sys::signal::Signal;
@@ -14,9 +13,6 @@ use super::api::{Container, Docker, Network};
 use crate::event::{Event, Inbox};
 use crate::pods::PodRequest;
 use crate::query::RuntimeInterface;
-
-/// A container that still runs this long after its stop signal has ignored it, and gets connections again.
-const MAX_STOP_TIME: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 struct Member {
@@ -30,7 +26,8 @@ struct Member {
     has_lost_network: bool,
     is_unhealthy: bool,
     stop_signal: i32,
-    stopped_at: Option<Instant>,
+    /// True if the container has received its stop signal since it started.
+    is_stopped: bool,
 }
 
 /// The running containers, by ID.
@@ -49,12 +46,10 @@ impl Roles {
         let Some(member) = self.0.get_mut(text("/Actor/ID")) else { return };
         let signal = text("/Actor/Attributes/signal").parse().unwrap_or(0);
         match text("/Action") {
-            "kill" if [member.stop_signal, SIGKILL].contains(&signal) => {
-                member.stopped_at = Some(Instant::now())
-            }
+            "kill" if [member.stop_signal, SIGKILL].contains(&signal) => member.is_stopped = true,
             "die" | "pause" => {}
             "start" => {
-                member.stopped_at = None;
+                member.is_stopped = false;
                 member.has_lost_network = false;
                 return;
             }
@@ -128,8 +123,7 @@ impl Roles {
                 new.insert(Member { role, stop_signal, ..Member::default() })
             }
         };
-        let is_stopping =
-            container.is_paused() || member.stopped_at.is_some_and(|at| at.elapsed() < MAX_STOP_TIME);
+        let is_stopping = container.is_paused() || member.is_stopped;
         member.role.state = if is_stopping { ServiceState::Stopping } else { ServiceState::Running };
         member.is_unhealthy = container.is_unhealthy();
         Ok(Some(member))

@@ -350,10 +350,14 @@ impl Watcher {
             Err(EngineError::Refused { status: 404, .. }) => return Ok(()),
             details => details?,
         };
+        let labels = valid_labels(details.labels()).map_err(|error| EngineError::Unsupported {
+            container: pod.to_string(),
+            reason: error.to_string(),
+        })?;
         let about = Description {
             pod,
             other_networks,
-            labels: valid_labels(details.labels()),
+            labels,
             names: valid_names(details.aliases(&interface.key.interface)),
         };
         self.shared.inbox.put(Event::Pod(PodRequest::Describe { key: interface.key.clone(), about }));

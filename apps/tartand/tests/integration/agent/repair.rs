@@ -153,3 +153,21 @@ fn a_missing_bridge_filter_is_reported() {
     assert_eq!(agent.reasons(), Vec::<String>::new());
     assert!(agent.status().conditions.iter().any(|condition| condition.code == "BridgeFilterMissing"));
 }
+
+#[test]
+fn the_first_policy_is_refused_while_a_node_lacks_the_bridge_filter() {
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}";
+    let cluster = MemoryCluster::default();
+    cluster.apply(&super::NETWORK.replace("preset: canal", "preset: flannel"));
+    let (mut agent, mut other) = (ready(&cluster, 1), ready(&cluster, 2));
+    agent.settle();
+    assert_eq!(agent.refusal(policy), None);
+    other.kernel.unload_bridge_filter();
+    other.wait(60);
+    agent.settle();
+    for asked in [&mut agent, &mut other] {
+        assert!(asked.refusal(policy).is_some_and(|reason| reason.contains("br_netfilter")));
+    }
+    let declining = super::NETWORK.replace("preset: canal", "preset: flannel, policy: false");
+    assert_eq!(agent.refusal(&format!("{declining}\n---\n{policy}")), None);
+}

@@ -184,7 +184,9 @@ fn an_invalid_policy_isolates_its_pods_and_causes_an_event() {
     let policies = Resource::builtin("/apis/networking.k8s.io/v1", "networkpolicies");
     let metadata = site.get(&policies, "default/web").unwrap()["metadata"].clone();
     let mut node = site.start_node(1, &["10.244.1.0/24"]);
-    node.until_status(|status| status.policies == 1 && status.healthy);
+    node.until_status(|status| {
+        status.policies == 1 && status.conditions.iter().any(|it| it.code == "PolicyNotUnderstood")
+    });
     let event = format!("default/tartan-{}-{}", metadata["uid"].as_str().unwrap(), metadata["generation"]);
     let event = node.until(|_| site.get(&core("events"), &event));
     assert!(event["message"].as_str().unwrap().contains("fromTheFuture"), "{event}");

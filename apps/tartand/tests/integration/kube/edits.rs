@@ -162,3 +162,19 @@ fn remote_pods_are_watched_only_while_something_needs_them() {
     idle.until(|node| node.has_policy_table().then_some(()));
     assert_eq!(idle.status().remote_endpoints, 1);
 }
+
+#[test]
+fn a_policy_that_cannot_be_read_makes_the_node_unhealthy() {
+    let server = start_server();
+    let site = Site::new(server.kubeconfig(), "n".into());
+    server.define(STORED, "globalnetworkpolicies");
+    let mut node = site.start_node(1, &RANGE);
+    let put = |selector: &str| {
+        let spec = json!({"selector": selector, "ingress": [{"action": "Deny"}]});
+        server.put(&format!("{STORED}/globalnetworkpolicies/deny"), json!({"spec": spec}));
+    };
+    put("(app == 'b'");
+    node.until_status(|status| has(status, "PolicyNotUnderstood") && !status.healthy);
+    put("app == 'b'");
+    node.until_status(|status| !has(status, "PolicyNotUnderstood"));
+}

@@ -2,8 +2,7 @@
 //!
 //! A host endpoint has policies at up to four stages: untracked (before conntrack), pre-DNAT, local (traffic to and
 //! from the node), and forwarded. At the last two, a reply is evaluated as part of its connection, so the reply's
-//! output link counts as the connection's input link. Traffic on a local pod's own link is subject to that pod's
-//! policies instead.
+//! output link counts as the connection's input link. On a local pod's own link, only the forwarded stage applies.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +19,7 @@ use crate::nftables::CtState::{Invalid, Untracked};
 use crate::nftables::KeyType::{self, Port, Prefix, Protocol};
 use crate::nftables::TCP;
 use crate::nftables::{
-    ACCEPT, ByFamily, Chain, Data, Field, Hook, RETURN, Rule, Set, Statement, goto, is, is_family, jump,
+    ACCEPT, ByFamily, Chain, Data, Field, Hook, Rule, Set, Statement, goto, is, is_family, jump,
 };
 use crate::policy::{Direction, HostBinding, Stage};
 use crate::reserved::mark::ALLOWED_EARLY;
@@ -397,13 +396,15 @@ fn forwarded(has_pre_dnat: bool) -> Vec<Rule> {
     rules
 }
 
-/// Returns the rules for one link of a forwarded connection. A local pod's link is not a host endpoint, and is skipped.
+/// Returns the rules for one link of a forwarded connection. As in Felix, a local pod's link belongs to the host endpoint for
+/// all interfaces.
 fn forwarded_link(direction: Direction) -> Vec<Rule> {
-    let (pods, usual, for_replies) = match direction {
-        Direction::Ingress => (if_local_pod(client, &RETURN), Field::Iifname, Field::Oifname),
-        Direction::Egress => (if_local_pod(server, &RETURN), Field::Oifname, Field::Iifname),
-    };
     let point = EvaluationPoint { stage: Stage::Forwarded, direction };
+    let wildcard = goto(point.chain_of(None));
+    let (pods, usual, for_replies) = match direction {
+        Direction::Ingress => (if_local_pod(client, &wildcard), Field::Iifname, Field::Oifname),
+        Direction::Egress => (if_local_pod(server, &wildcard), Field::Oifname, Field::Iifname),
+    };
     [pods, [vec![is_reply(), goto(point.dispatch_name(for_replies))], vec![goto(point.dispatch_name(usual))]]]
         .concat()
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use tartan_model::{Direction, Family, NodeId, Verdict};
 use tartan_policy::explain::Flow;
 
-use super::forwarding::Crossing;
+use super::forwarding::{Crossing, denying_pod_link};
 use super::{Attempt, Outcome};
 use crate::query::topology::Topology;
 use crate::{World, addresses};
@@ -73,6 +73,12 @@ impl ServiceEntry {
             if let Some(node) = topology.node_of_pod(endpoint) {
                 cross(node, Direction::Ingress, flow.client, [flow; 2]);
             }
+        }
+        if topology.has_forwarding_policies()
+            && !outcome.is_denied()
+            && let Some((node, result)) = denying_pod_link(world, topology, &leaving, &flow)
+        {
+            outcome.deny_forwarding(node, result);
         }
         if self.masquerades && (is_remote || endpoint_node != Some(entry_node)) {
             outcome.masquerader = Some(entry_node);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use tartan_dataplane::policy::Direction;
 use tartan_model::{Name, NodeId, Verdict};
+use tartan_objects::calico::HostInterface;
 use tartan_policy::explain::{Explanation, Flow};
 
 use crate::policy::endpoints::EndpointId;
@@ -25,6 +26,11 @@ pub(crate) fn denying_node(
         return None;
     }
     let Flow { client, server, .. } = *flow;
+    let [leaving, arriving] =
+        [Direction::Egress, Direction::Ingress].map(|side| topology.flow_at(side, flow));
+    if let Some(denial) = denying_pod_link(world, topology, &leaving, &arriving) {
+        return Some(denial);
+    }
     let is_translated = pre_dnat.server != server;
     let crossings = [
         (Direction::Egress, client, server, server),
@@ -38,6 +44,30 @@ pub(crate) fn denying_node(
         let [flow, pre_dnat] = [flow, pre_dnat].map(|flow| topology.flow_at(direction, flow));
         let explanation = Crossing { node, direction, towards }.denial(world, topology, &flow, &pre_dnat)?;
         Some((node, explanation))
+    })
+}
+
+/// Returns the node whose host endpoint for all interfaces denies a connection on a pod's link, with the explanation. `leaving`
+/// and `arriving` are the connection as the client's node and the server's node see it.
+pub(super) fn denying_pod_link(
+    world: &World,
+    topology: &impl Topology,
+    leaving: &Flow,
+    arriving: &Flow,
+) -> Option<(NodeId, Explanation)> {
+    let links = [
+        (Direction::Ingress, leaving, leaving.client, leaving.server),
+        (Direction::Egress, arriving, arriving.server, arriving.client),
+    ];
+    links.into_iter().find_map(|(direction, flow, pod, other)| {
+        let id = topology.node_of_pod(pod).filter(|id| topology.node_with_address(other) != Some(*id))?;
+        let node = addresses::node(world, id)?;
+        let (name, _) = world.policy.hosts().all().iter().find(|(_, host)| {
+            host.node.as_str() == node.name.as_str() && host.interface == Some(HostInterface::Every)
+        })?;
+        let explanation =
+            world.policy.engine().explain_host(&EndpointId::Host(name.clone()), direction, flow, None);
+        (explanation.verdict == Verdict::Deny).then_some((id, explanation))
     })
 }
 

@@ -1,11 +1,12 @@
 //! Divides pods, nodes and addresses into classes that policies treat alike, including the policies of a pod's node.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_model::{Family, NodeId};
+use tartan_model::{Cidr, Family, NodeId};
 use tartan_policy::MatchCriteria;
-use tartan_policy::analysis::{Party, Survey, more_addresses};
+use tartan_policy::analysis::{AddressNames, Party, Survey, more_addresses};
 
 use super::comparison::{Comparison, Names};
 use crate::policy::endpoints::EndpointId;
@@ -69,7 +70,25 @@ pub(super) fn groups<'a, K: Ord>(members: &[Member<'a>], key: impl Fn(&Member<'a
     all.into_values().filter_map(group).collect()
 }
 
-pub(super) fn sample(address: IpAddr) -> Party {
+/// Adds a sample address for each part into which these ranges divide each other.
+pub(super) fn add_samples(ranges: &BTreeSet<Cidr>, parties: &mut Vec<Party>, names: &mut AddressNames) {
+    let next = |address| match address {
+        IpAddr::V4(address) => IpAddr::V4(address.to_bits().saturating_add(1).into()),
+        IpAddr::V6(address) => IpAddr::V6(address.to_bits().saturating_add(1).into()),
+    };
+    for address in ranges.iter().flat_map(|range| [range.first(), next(range.last())]) {
+        let smallest =
+            ranges.iter().filter(|range| range.contains(address)).max_by_key(|range| range.length());
+        if let Entry::Vacant(entry) = names.entry(address.to_string())
+            && let Some(range) = smallest
+        {
+            entry.insert(range.to_string());
+            parties.push(sample(address));
+        }
+    }
+}
+
+fn sample(address: IpAddr) -> Party {
     Party { name: address.to_string(), addresses: vec![address], node: None }
 }
 

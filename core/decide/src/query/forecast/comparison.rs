@@ -57,14 +57,10 @@ impl Comparison<'_> {
         (self.evaluated.get() <= MAX_CONNECTIONS).then(|| [evaluate(before, old), evaluate(after, new)])
     }
 
-    /// Resets the limit, and returns a warning if it was reached.
+    /// Resets the limit, and describes what was not compared if it was reached.
     pub(super) fn finish_part(&mut self, part: &str) -> Option<String> {
-        let warning = || {
-            format!(
-                "only the first {MAX_CONNECTIONS} kinds of {part} were compared; check others with `tartan explain`"
-            )
-        };
-        (self.evaluated.take() > MAX_CONNECTIONS).then(warning)
+        (self.evaluated.take() > MAX_CONNECTIONS)
+            .then(|| format!("{part}, beyond the first {MAX_CONNECTIONS} kinds"))
     }
 
     /// Records that connections get another verdict.

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::slice;
 
-use tartan_model::{Direction, Family};
+use tartan_model::{Direction, Family, Stage};
+use tartan_objects::object::PolicyObjectKind;
 use tartan_policy::analysis::{AT, Party, sample_names};
 use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Flow};
 use tartan_policy::form::Policy;
@@ -57,17 +58,40 @@ pub(super) fn compare(comparison: &mut Comparison<'_>, parties: &[Party]) -> Opt
     Some(())
 }
 
-/// Returns a warning if changed policies for forwarded traffic name source ports.
-pub(super) fn unpredicted(worlds @ [_, after]: [&World; 2]) -> Option<String> {
+/// Describes the connections that were not compared if changed policies for forwarded traffic name source ports.
+pub(super) fn other_source_ports(worlds @ [_, after]: [&World; 2]) -> Option<String> {
     let [old, new] = worlds.map(forwarding_policies);
     let ports =
         MatchCriteria::of(old.iter().chain(&new).copied()).other_client_ports(after.policy.rulebook());
-    let warning = || {
-        format!(
-            "rules name source ports, but forwarded traffic was compared only from port {DEFAULT_CLIENT_PORT}"
-        )
-    };
-    (old != new && !ports.is_empty()).then(warning)
+    (may_differ(worlds, [&old, &new]) && !ports.is_empty()).then(|| {
+        format!("forwarded connections from other source ports than {DEFAULT_CLIENT_PORT}, which rules name")
+    })
+}
+
+/// Describes the connections that were not compared if policies change that see a port before its translation.
+pub(super) fn translated_ports(worlds: [&World; 2]) -> Option<String> {
+    let [old, new] = worlds.map(|world| {
+        let mut policies = forwarding_policies(world);
+        policies.retain(|policy| !policy.stages.contains(&Stage::Forwarded));
+        policies
+    });
+    let has_hosts = worlds.iter().any(|world| !world.policy.hosts().all().is_empty());
+    (has_hosts && may_differ(worlds, [&old, &new])).then(|| {
+        "connections to published ports and kube-proxy's node ports, to which preDNAT and doNotTrack policies apply".into()
+    })
+}
+
+/// Returns true if policies differ between two worlds, or may select network sets or host endpoints that differ.
+fn may_differ(worlds: [&World; 2], [old, new]: [&[&Policy]; 2]) -> bool {
+    use PolicyObjectKind::{GlobalNetworkSet, HostEndpoint, NetworkSet};
+    let has_selectors = new.iter().any(|policy| policy.all_matches().any(|it| it.selector.is_some()));
+    let [before, after] = worlds.map(|world| {
+        let objects = world.policy.rulebook().objects();
+        objects.filter(|it| {
+            it.kind() == HostEndpoint || has_selectors && [GlobalNetworkSet, NetworkSet].contains(&it.kind())
+        })
+    });
+    old != new || !new.is_empty() && before.ne(after)
 }
 
 fn forwarding_policies(world: &World) -> Vec<&Policy> {

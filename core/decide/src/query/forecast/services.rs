@@ -1,6 +1,5 @@
 //! Finds the connections to Services whose verdict changes, unless the direct connection to the endpoint changes alike.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,18 +7,18 @@ use tartan_dataplane::services::{Frontend, Host};
 use tartan_model::{Cidr, Family, NodeId, ObjectName, Verdict};
 use tartan_objects::object::PolicyObjectKind;
 use tartan_policy::Rulebook;
-use tartan_policy::analysis::{AddressNames, Party, changed_subjects};
+use tartan_policy::analysis::{Party, changed_subjects};
 use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
 use tartan_services::Exposure;
 
-use super::classes::{Group, Kind, Member, classify, groups, sample};
+use super::classes::{Group, Kind, Member, classify, groups};
 use super::comparison::{Comparison, Names};
 use crate::World;
 use crate::policy::endpoints::EndpointId;
 use crate::query::evaluation::{Attempt, Unserved, deliver};
 use crate::query::topology::Topology;
 
-/// Returns a warning if a Service changes whose addresses and endpoints are up to Kubernetes.
+/// Describes the changed Services if their addresses and endpoints are up to Kubernetes.
 pub(super) fn unpredicted([before, after]: [&World; 2]) -> Option<String> {
     let services = after.policy.rulebook().objects().filter(|it| it.kind() == PolicyObjectKind::Service);
     let changed = services.filter(|it| before.policy.object(it.kind(), &it.name()) != Some(*it));
@@ -29,35 +28,17 @@ pub(super) fn unpredicted([before, after]: [&World; 2]) -> Option<String> {
     }
     let names = tartan_model::Names::first(5, changed.iter());
     Some(format!(
-        "changes of Services ({names}) were not compared, because Kubernetes chooses their endpoints"
+        "the changes of Services ({names}), because Kubernetes chooses their addresses and endpoints"
     ))
 }
 
-/// Adds a sample address for each part into which the Services' `loadBalancerSourceRanges` divide each other.
-pub(super) fn add_source_ranges(
-    comparison: &Comparison<'_>,
-    parties: &mut Vec<Party>,
-    names: &mut AddressNames,
-) {
-    let services = comparison.worlds.iter().flat_map(|world| world.services.proxy().catalog().services());
-    let ranges: BTreeSet<Cidr> = services.flat_map(|service| service.spec.source_ranges()).collect();
-    let next = |address| match address {
-        IpAddr::V4(address) => IpAddr::V4(address.to_bits().saturating_add(1).into()),
-        IpAddr::V6(address) => IpAddr::V6(address.to_bits().saturating_add(1).into()),
-    };
-    for address in ranges.iter().flat_map(|range| [range.first(), next(range.last())]) {
-        let smallest =
-            ranges.iter().filter(|range| range.contains(address)).max_by_key(|range| range.length());
-        if let Entry::Vacant(entry) = names.entry(address.to_string())
-            && let Some(range) = smallest
-        {
-            entry.insert(range.to_string());
-            parties.push(sample(address));
-        }
-    }
+/// Returns the `loadBalancerSourceRanges` of all Services.
+pub(super) fn source_ranges(worlds: [&World; 2]) -> BTreeSet<Cidr> {
+    let services = worlds.iter().flat_map(|world| world.services.proxy().catalog().services());
+    services.flat_map(|service| service.spec.source_ranges()).collect()
 }
 
-/// Compares the Services that exist before the change. Returns `None` if the comparison has reached its limit.
+/// Returns `None` if the comparison has reached its limit.
 pub(super) fn compare(comparison: &mut Comparison<'_>, parties: &[Party]) -> Option<()> {
     let mut ports = service_ports(comparison.worlds);
     if ports.is_empty() {
@@ -88,15 +69,16 @@ pub(super) fn compare(comparison: &mut Comparison<'_>, parties: &[Party]) -> Opt
 fn service_ports(worlds @ [before, after]: [&World; 2]) -> Vec<ServicePort<'_>> {
     let has_hosts = worlds.iter().any(|world| !world.policy.hosts().all().is_empty());
     let mut ports = Vec::new();
-    for service in before.services.proxy().catalog().services() {
-        let name = &service.name;
-        let versions = [Some(service), after.services.served(name)];
+    let has_table = worlds.iter().any(|world| world.services.table().is_some());
+    let services = worlds.iter().flat_map(|world| world.services.proxy().catalog().services());
+    for name in BTreeSet::from_iter(services.map(|service| &service.name)) {
+        let versions @ [old_service, new_service] = [before, after].map(|world| world.services.served(name));
         let frontends = BTreeMap::from_iter(versions.iter().flatten().flat_map(|it| it.frontends()));
         for (frontend, (exposure, _)) in frontends {
             let [old, new] = worlds.map(|world| world.services.proxy().balancer_at(frontend));
-            let is_changed = old != new || after.services.served(name) != Some(service);
+            let is_changed = old != new || old_service != new_service;
             let is_internal = exposure == Exposure::ClusterIp;
-            if before.services.table().is_some() && (is_changed || !is_internal || has_hosts) {
+            if has_table && (is_changed || !is_internal || has_hosts) {
                 let both = || old.iter().chain(&new);
                 let endpoints = both().map(|it| it.serving.iter().map(SocketAddr::ip).collect()).collect();
                 let sources = both().flat_map(|it| it.sources.clone()).collect();

@@ -282,7 +282,7 @@ impl Previous for Calico {
             (self.has_vxlan() && !has_same_tunnel, "vxlan"),
             (self.number("vxlanMTU").is_some_and(|mtu| json!(tartan.mtu) != mtu), "mtu"),
             (tartan.encryption != Encryption::Off, "encryption"),
-            (!tartan.policy, "policy"),
+            (!tartan.enforces_policies(), "policy"),
         ])
     }
 

@@ -22,6 +22,8 @@ pub(super) struct Flannel {
     config_map: String,
     /// flannel's `net-conf.json` and `--ip-masq` flag, converted to a Tartan network.
     network: Network,
+    /// True if the cluster has network policies.
+    has_policies: bool,
 }
 
 /// Returns true if a container runs flanneld.
@@ -31,7 +33,7 @@ pub(super) fn is_daemon(container: &Value) -> bool {
 }
 
 impl Flannel {
-    pub(super) fn new(daemon_set: DaemonSet) -> Result<Flannel> {
+    pub(super) fn new(daemon_set: DaemonSet, has_policies: bool) -> Result<Flannel> {
         let volumes = items(&daemon_set.object, "/spec/template/spec/volumes");
         let mut mounted =
             volumes.filter_map(|volume| daemon_set.config_map(text(volume, "/configMap/name")?));
@@ -49,7 +51,7 @@ impl Flannel {
             .filter_map(Value::as_str)
             .any(|word| matches!(word.trim_start_matches('-'), "ip-masq" | "ip-masq=true"));
         network.spec.masquerade = Some(has_flag || daemon_set.variable("FLANNELD_IP_MASQ") == Some("true"));
-        Ok(Flannel { network: network.resolve()?, config_map: name(config).into(), daemon_set })
+        Ok(Flannel { network: network.resolve()?, config_map: name(config).into(), has_policies, daemon_set })
     }
 
     fn is_canal(&self) -> bool {
@@ -60,6 +62,11 @@ impl Flannel {
     /// does.
     fn enforces_policies(&self) -> bool {
         self.is_canal() || self.daemon_set.has_container("kube-network-policies")
+    }
+
+    /// Returns true if policies exist that have had no effect so far. The migration must not enforce them.
+    fn has_dormant_policies(&self) -> bool {
+        self.has_policies && !self.enforces_policies()
     }
 }
 
@@ -99,12 +106,13 @@ impl Previous for Flannel {
         let pools: Vec<String> =
             self.network.ranges().map(|range| format!("{{cidr: \"{range}\"}}")).collect();
         format!(
-            "--preset {} --set 'pools=[{}]' --set vxlan.vni={} --set vxlan.port={} --set masquerade={masquerade} --set mtu={}",
+            "--preset {} --set 'pools=[{}]' --set vxlan.vni={} --set vxlan.port={} --set masquerade={masquerade} --set mtu={}{}",
             if self.enforces_policies() { "canal" } else { "flannel" },
             pools.join(", "),
             vxlan.vni,
             vxlan.port,
             json!(mtu).to_string().trim_matches('"'),
+            if self.has_dormant_policies() { " --set policy=false" } else { "" },
         )
     }
 
@@ -118,9 +126,13 @@ impl Previous for Flannel {
             (tartan.paths.first() != Some(&Path::Vxlan), "paths"),
             (tartan.fabric != Fabric::Overlay || tartan.is_segment(), "preset"),
             (tartan.encryption == Encryption::Required, "encryption"),
-            (self.enforces_policies() && !tartan.policy, "policy"),
+            (self.enforces_policies() && !tartan.enforces_policies(), "policy"),
             (
-                is_undo && tartan.policy && !self.enforces_policies(),
+                !is_undo && tartan.policy_on_demand && self.has_dormant_policies(),
+                "policy, because the stored policies would take effect",
+            ),
+            (
+                is_undo && tartan.enforces_policies() && self.has_dormant_policies(),
                 "policy, which the node would no longer enforce",
             ),
             (tartan.ignore_pod_cidrs, "ignorePodCIDRs"),
@@ -164,13 +176,15 @@ impl fmt::Display for Flannel {
 mod tests {
     use super::*;
 
-    fn differences(containers: &Value, port: u16, tartan: Value) -> Vec<&'static str> {
+    fn differences(containers: &Value, port: u16, has_policies: bool, tartan: Value) -> Vec<&'static str> {
         let pod = json!({"containers": containers, "volumes": [{"configMap": {"name": "c"}}]});
         let conf =
             json!({"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan", "Port": port}}).to_string();
         let config_maps = vec![json!({"metadata": {"name": "c"}, "data": {"net-conf.json": conf}})];
-        let flannel =
-            Flannel::new(DaemonSet { object: json!({"spec": {"template": {"spec": pod}}}), config_maps });
+        let flannel = Flannel::new(
+            DaemonSet { object: json!({"spec": {"template": {"spec": pod}}}), config_maps },
+            has_policies,
+        );
         let tartan = json!({"apiVersion": "tartan.dev/v1alpha1", "kind": "ClusterNetwork", "metadata": {"name": "default"}, "spec": tartan});
         let tartan = serde_json::from_value::<ClusterNetwork>(tartan).unwrap().resolve().unwrap();
         flannel.unwrap().differences(&tartan, false)
@@ -181,15 +195,22 @@ mod tests {
         let flanneld = json!({"name": "kube-flannel", "args": ["--ip-masq"]});
         let flannel = json!([flanneld]);
         let canal = json!([{"name": "calico-node"}, flanneld]);
-        assert_eq!(differences(&flannel, 0, json!({})), [""; 0]);
-        assert_eq!(differences(&canal, 0, json!({"preset": "canal"})), [""; 0]);
-        assert_eq!(differences(&canal, 0, json!({})), ["policy"]);
+        assert_eq!(differences(&flannel, 0, false, json!({})), [""; 0]);
+        assert_eq!(differences(&canal, 0, false, json!({"preset": "canal"})), [""; 0]);
+        assert_eq!(differences(&canal, 0, false, json!({"policy": false})), ["policy"]);
         assert_eq!(
-            differences(&json!([flanneld, {"name": "kube-network-policies"}]), 0, json!({})),
+            differences(
+                &json!([flanneld, {"name": "kube-network-policies"}]),
+                0,
+                false,
+                json!({"policy": false})
+            ),
             ["policy"]
         );
+        assert!(differences(&flannel, 0, true, json!({})).concat().starts_with("policy, because"));
+        assert_eq!(differences(&flannel, 0, true, json!({"policy": false})), [""; 0]);
         let other = json!({"pools": [{"cidr": "10.8.0.0/16"}], "encryption": "required"});
-        assert_eq!(differences(&flannel, 4789, other), ["vxlan", "pools", "encryption"]);
-        assert_eq!(differences(&json!([{"name": "kube-flannel"}]), 0, json!({})), ["masquerade"]);
+        assert_eq!(differences(&flannel, 4789, false, other), ["vxlan", "pools", "encryption"]);
+        assert_eq!(differences(&json!([{"name": "kube-flannel"}]), 0, false, json!({})), ["masquerade"]);
     }
 }

@@ -18,7 +18,7 @@ use crate::output::say;
 pub(super) const MARKER: &str = "tartan.dev/migration";
 const UNCORDON: &str = "uncordon";
 /// The conditions about objects that had no effect with the previous network either.
-const INHERITED: [Code; 2] = [Code::PoliciesNotEnforced, Code::BgpObjectsWithoutEffect];
+const INHERITED: [Code; 1] = [Code::BgpObjectsWithoutEffect];
 
 /// A handle to a node.
 #[derive(Clone, Copy)]

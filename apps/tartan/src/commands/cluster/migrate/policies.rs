@@ -31,6 +31,11 @@ pub(super) fn list(cluster: &Kubectl) -> Result<Vec<Value>> {
     Ok(cluster.list(&[&kinds.join(","), "--all-namespaces"])?)
 }
 
+/// Returns true if the cluster has a network policy.
+pub(in crate::commands) fn exist(cluster: &Kubectl) -> Result<bool> {
+    Ok(list(cluster)?.iter().filter_map(kind_of).any(ObjectKind::is_network_policy))
+}
+
 /// Checks the objects of [`list`]. `workloads` are the cluster's Namespaces, Pods and Services.
 pub(super) fn check<'a>(
     stored: &[Value],
@@ -107,9 +112,9 @@ fn kind_of(object: &Value) -> Option<ObjectKind> {
 }
 
 fn lenient_settings(Installation { network, .. }: &Installation) -> Vec<&'static str> {
-    if !network.policy {
+    if !network.enforces_policies() {
         return vec![
-            "the cluster has policies that neither network enforces, and `kubectl tartan status` will report that as unhealthy",
+            "the cluster has policies that neither network enforces; remove `policy: false` afterwards to enforce them",
         ];
     }
     if network.egress_to_node == EgressToNode::Allow {
@@ -136,8 +141,7 @@ mod tests {
     #[test]
     fn an_invalid_policy_stops_the_move_and_a_different_meaning_is_reported() {
         assert_eq!(findings("GlobalNetworkPolicy", &json!({"selector": "a =="})).problems.len(), 1);
-        let rule = json!({"action": "Deny", "source": {"serviceAccounts": {"selector": "all()"}}});
-        let found = findings("GlobalNetworkPolicy", &json!({"types": ["Ingress"], "ingress": [rule]}));
+        let found = findings("HostEndpoint", &json!({"node": "n1", "interfaceName": "*"}));
         assert!(found.problems.is_empty() && found.warnings.concat().contains("allows more"), "{found:?}");
     }
 

@@ -1,0 +1,25 @@
+# `kubectl delete -f` of this manifest would delete the CRDs, and with them all ClusterNetworks and EgressGateways. This policy
+# comes last, so it is still in force when kubectl reaches the CRDs.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: tartan-crds
+spec:
+  matchConstraints:
+    resourceRules:
+    - apiGroups: [apiextensions.k8s.io]
+      apiVersions: ["*"]
+      resources: [customresourcedefinitions]
+      resourceNames: [clusternetworks.tartan.dev, egressgateways.tartan.dev]
+      operations: [DELETE]
+  validations:
+  - expression: "false"
+    message: this CRD holds your settings, so it stays; to delete it, first delete the ValidatingAdmissionPolicyBinding tartan-crds
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: tartan-crds
+spec:
+  policyName: tartan-crds
+  validationActions: [Deny]

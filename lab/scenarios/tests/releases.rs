@@ -142,7 +142,12 @@ fn dormant_policies_are_previewed_and_stay_dormant_on_request() {
     let probes = Probes::between_all(&lab, &["p1", "p2"], Duration::from_millis(5));
     for folder in [&new, &old] {
         for node in ["n1", "n2"] {
-            lab.restart_agent_of(folder, node);
+            // The previous release is unhealthy while it ignores a policy.
+            lab.end_agent(node, nix::sys::signal::Signal::SIGTERM);
+            lab.start_agent_of(folder, node);
+            wait_until("the agent is in sync", WAIT_TIMEOUT, || {
+                lab.verb(node, &["plan"]).stdout.contains("nothing to change")
+            });
             lab.assert_full(2, &[]);
             assert_eq!(lab.ask(node, &["get", "clusternetwork"])[0]["spec"], network["spec"]);
             lab.verb(node, &["get", "networkpolicy", "deny"]).ok();
@@ -160,7 +165,7 @@ fn the_first_policy_waits_for_the_upgrade_of_all_nodes() {
     let apply = |flag: &str| lab.verb("n1", &["apply", flag, "-f", file.to_str().unwrap()]);
     lab.restart_agent_of(&old, "n2");
     wait_until("the policy is refused", WAIT_TIMEOUT, || {
-        apply("--dry-run").stderr.contains("previous release on n2")
+        apply("--dry-run").stdout.contains("previous release on n2")
     });
     assert_ne!(apply("--wait").code, 0);
     lab.restart_agent_of(&programs(), "n2");

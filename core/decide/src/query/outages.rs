@@ -70,7 +70,8 @@ impl NetworkChange<'_> {
             let changed = pairs.filter(|(old, new)| old != new);
             let mut listed: Vec<String> =
                 changed.map(|((key, from), (_, to))| format!("{key} {from} -> {to}")).collect();
-            if listed.is_empty() && old != new {
+            // The first policy changes `policy` in a network without that key.
+            if listed.is_empty() && (Network { policy: new.policy, ..old.clone() }) != *new {
                 listed.push("other settings change".into());
             }
             changes.extend(listed.into_iter().map(|change| format!("network {}: {change}", new.name)));
@@ -400,7 +401,7 @@ fn settings(world: &World, network: &Network) -> [(&'static str, String); 26] {
         ("mtu", paths::pod_mtu(world, network).map_or_else(|| "unknown".into(), |mtu| mtu.to_string())),
         ("masquerade", network.masquerade.to_string()),
         ("masqueradeExempt", list(network.masquerade_exempt.iter().map(ToString::to_string).collect())),
-        ("policy", network.policy.to_string()),
+        ("policy", network.enforces_policies().to_string()),
         ("encryption", word(&network.encryption)),
         (
             "authentication",

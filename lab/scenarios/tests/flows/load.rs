@@ -62,7 +62,7 @@ fn scan(bed: &Testbed, ports: std::ops::Range<u16>) {
 
 #[test]
 fn memory_is_bounded_and_lost_events_are_counted() {
-    let bed = Testbed::new("--preset flannel");
+    let bed = Testbed::new("--preset flannel --set policy=false");
     let metric = bed.serve_metrics();
     let agent = bed.lab.agent("n1");
     let lost = || bed.lab.status("n1")["flow_log"]["lost_events"].as_u64().unwrap();

@@ -8,7 +8,7 @@ fn pings(lab: &Lab, from: &str, to: &str) -> Vec<bool> {
     let ping = |address: &std::net::IpAddr| {
         lab.lab(&["exec", from, "--", "ping", "-c", "1", "-W", "1", &address.to_string()]).code == 0
     };
-    lab.addresses(to).iter().map(ping).collect()
+    lab.addresses(&format!("default/{to}")).iter().map(ping).collect()
 }
 
 fn with_file(lab: &Lab, verb: &[&str], objects: &str) -> Run {
@@ -52,9 +52,9 @@ fn a_policy_needs_its_tier() {
         object("GlobalNetworkPolicy", "deny", &format!("tier: {tier}, ingress: [{{action: Deny}}]"))
     };
     let tier = object("Tier", "security", "order: 1");
-    for verb in ["apply", "plan"] {
-        let ran = with_file(&lab, &[verb], &format!("{tier}{}", deny("securty")));
-        assert!(ran.code != 0 && ran.stderr.contains("objects.yaml:4"), "{ran:?}");
+    for verb in [&["apply"][..], &["plan", "--check"]] {
+        let ran = with_file(&lab, verb, &format!("{tier}{}", deny("securty")));
+        assert!(ran.code != 0 && format!("{ran:?}").contains("objects.yaml:4"), "{ran:?}");
     }
     assert_eq!(lab.verb("n1", &["get", "tier", "security"]).code, 1);
     apply(&lab, &format!("{}{tier}", deny("security")));

@@ -206,6 +206,23 @@ impl ServicePort<'_> {
         let [before, after] =
             comparison.both(|world, topology| by_endpoint(world, topology, flow, target.holder, classes))?;
         let (ends, range) = ([&clients.names, &target.names], (protocol, port, port));
+        let direct = |comparison: &Comparison<'_>, endpoint: &SocketAddr| {
+            comparison.both(|world, topology| {
+                let source = client.source(world, endpoint.ip());
+                let flow = Flow { client: source, server: endpoint.ip(), port: endpoint.port(), ..flow };
+                Attempt::new(flow, &[]).evaluate(world, topology).policies.verdict
+            })
+        };
+        // A new cluster address matters only if it admits a client that cannot connect directly.
+        let [old_world, _] = comparison.worlds;
+        if self.is_internal && old_world.services.served(self.name).is_none() {
+            for (endpoint, result) in after.iter().filter(|(_, result)| result.verdict == Verdict::Allow) {
+                if direct(comparison, endpoint)? == [Verdict::Deny; 2] {
+                    comparison.add(ends, range, result);
+                }
+            }
+            return Some(());
+        }
         if !before.keys().eq(after.keys()) {
             if let Some(result) = overall_change(&before, &after) {
                 comparison.add(ends, range, &result);
@@ -216,15 +233,7 @@ impl ServicePort<'_> {
             if before.verdict == after.verdict {
                 continue;
             }
-            let direct = comparison.both(|world, topology| {
-                let flow = Flow {
-                    client: client.source(world, endpoint.ip()),
-                    server: endpoint.ip(),
-                    port: endpoint.port(),
-                    ..flow
-                };
-                Attempt::new(flow, &[]).evaluate(world, topology).policies.verdict
-            })?;
+            let direct = direct(comparison, endpoint)?;
             if direct != [before.verdict, after.verdict] {
                 comparison.add(ends, range, after);
             }

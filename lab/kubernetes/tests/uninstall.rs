@@ -31,11 +31,16 @@ fn remains(node: &Node) -> String {
     found.trim().to_owned()
 }
 
-/// Deletes all objects in the manifest, including the ClusterNetwork. Afterwards no agent is running.
+/// Deletes the objects in the manifest, and checks that the ClusterNetwork stays. Afterwards no agent is running.
 fn delete_manifest(cluster: &Shared) {
     let file = cluster.control().folder().join("tartan.yaml");
     fs::write(&file, cluster.manifest(&FLAGS).unwrap()).unwrap();
-    cluster.ok(&["delete", "--ignore-not-found", "--filename", file.to_str().unwrap()]);
+    let network = cluster.network();
+    let refused = cluster.kubectl(&["delete", "--ignore-not-found", "--filename", file.to_str().unwrap()]);
+    assert!(refused.is_err_and(|error| error.to_string().contains("tartan-crds")));
+    // After an error, kubectl does not wait for the other deletions.
+    cluster.ok(&["delete", "namespace", "tartan-system", "--ignore-not-found"]);
+    assert_eq!(cluster.network(), network);
 }
 
 /// Deletes the ClusterNetwork. Checks that restarting an agent does not recreate it, and that the command shown in the node's

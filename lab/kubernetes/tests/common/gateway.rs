@@ -58,7 +58,7 @@ fn set_cable(cluster: &Shared, node: &str, state: &str) {
 
 /// The API server accepts a selector with a missing parenthesis.
 fn check_unreadable_gateway(cluster: &Shared) {
-    let mut object = gateway("has(app", &["n1"], &FLOATING);
+    let mut object = gateway("(has(app)", &["n1"], &FLOATING);
     object["metadata"]["name"] = "typo".into();
     cluster.apply(&object.to_string()).unwrap();
     let _restore = Restore(|| drop(cluster.kubectl(&["delete", "egressgateway", "typo"])));

@@ -247,6 +247,11 @@ fn a_forecast_never_passes_a_change_of_a_verdict() {
         }
         passed.set(passed.get() + 1);
         for asked in &connections {
+            // The cluster address of a new Service led nowhere before.
+            let address = format!("clusterIP: {},", asked.destination);
+            if edit.contains(&address) && !texts.iter().any(|text| text.contains(&address)) {
+                continue;
+            }
             let (old, new) = (verdict(&before, asked), verdict(&after, asked));
             // A Service without an endpoint has no verdict. The forecast reports it if connections worked or will work.
             let is_same = old == new || old.is_none() || new.is_none();

@@ -12,18 +12,27 @@ fn tartan(folder: &Path, words: &str) -> Run {
     run_command(Command::new(programs().join("tartan")).args(words.split(' ')).current_dir(folder))
 }
 
+/// Writes manifests to several files, because one file holds at most 10,000 objects.
+fn write(folder: &Path, manifests: &str) {
+    std::fs::create_dir(folder).unwrap();
+    let documents = Vec::from_iter(manifests.split_inclusive("---\n"));
+    for (number, part) in documents.chunks(5_000).enumerate() {
+        std::fs::write(folder.join(format!("{number}.yaml")), part.concat()).unwrap();
+    }
+}
+
 /// Edits one application's policy, and returns the result and the duration of the check.
 fn check(cluster: Applications, app: usize, edit: fn(&mut Value)) -> (Run, Duration) {
     let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("old.yaml"), cluster.manifests(|_, _| {})).unwrap();
+    write(&folder.path().join("old"), &cluster.manifests(|_, _| {}));
     let edited = cluster.manifests(|number, policy| {
         if number == app {
             edit(&mut policy["spec"]["ingress"][0]);
         }
     });
-    std::fs::write(folder.path().join("new.yaml"), edited).unwrap();
+    write(&folder.path().join("new"), &edited);
     let start = Instant::now();
-    (tartan(folder.path(), "plan --from old.yaml --to new.yaml --check"), start.elapsed())
+    (tartan(folder.path(), "plan --from old --to new --check"), start.elapsed())
 }
 
 fn cut(cluster: Applications, app: usize) -> Duration {
@@ -56,7 +65,7 @@ fn checking_a_change() {
     let cluster = Applications { count: 3_000, pods: 10_000 };
     figures::table(
         "Checking a change",
-        "`tartan plan --from OLD --to NEW --check` for 3,000 policies and 10,000 pods, including the reading of both files.",
+        "`tartan plan --from OLD --to NEW --check` for 3,000 policies and 10,000 pods, including the reading of all files.",
     );
     let slowest =
         [0, 999, 1_000, 1_777, 2_995, 2_999].map(|app| cut(cluster, app)).into_iter().max().unwrap();

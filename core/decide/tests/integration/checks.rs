@@ -220,8 +220,12 @@ fn connections() -> Vec<Explain> {
 fn a_forecast_never_passes_a_change_of_a_verdict() {
     let (connections, passed, failed) = (connections(), Cell::new(0), Cell::new(0));
     let cases = std::env::var("TARTAN_CHECKS").map_or(40, |count| count.parse().unwrap());
-    let mut runner =
-        TestRunner::new(ProptestConfig { cases, max_shrink_iters: 0, ..ProptestConfig::default() });
+    let mut runner = TestRunner::new(ProptestConfig {
+        cases,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        max_shrink_iters: 0,
+        ..ProptestConfig::default()
+    });
     let result = runner.run(&any::<u64>(), |seed| {
         let mut dice = Dice(seed);
         let (network, text) = draw(&mut dice, 0);

@@ -79,7 +79,7 @@ fn examples_cover_every_kind() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2, max_shrink_iters: 0, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 2, rng_seed: prop::test_runner::RngSeed::Fixed(1), max_shrink_iters: 0, ..ProptestConfig::default() })]
 
     #[test]
     fn a_misspelled_key_is_an_error_or_changes_nothing(seed in 0..1_usize << 32) {

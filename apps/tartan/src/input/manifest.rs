@@ -333,7 +333,7 @@ fn has_placeholder(text: &str, line: u64) -> bool {
 }
 
 /// Returns the value of the `kind:` line, for text that is not valid YAML, such as a template. If a missing `---` has joined
-/// several objects, a kind of Tartan's wins, so that the text is refused and not skipped.
+/// several objects, this prefers a kind that Tartan uses, so that the text is refused and not skipped.
 fn written_kind(text: &str) -> Option<String> {
     let kinds = text.lines().filter_map(|line| Some(line.strip_prefix("kind:")?.trim()));
     kinds.min_by_key(|kind| known(kind).is_none()).map(str::to_owned)

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use thiserror::Error;
 
-/// The steps that an analysis may take in one address family. A step is about one table lookup.
+/// Maximum number of steps of an analysis in one address family. A step costs roughly one table lookup.
 const MAX_STEPS: usize = 500_000_000;
 /// The steps for evaluating one rule against one class of peers, on all port ranges.
 pub(super) const RULE_STEPS: usize = 25;

@@ -44,7 +44,7 @@ pub(super) struct ResultPool {
     pub(super) calls: Interner<Vec<String>>,
 }
 
-/// What all versions of the policies are evaluated for, in one address family.
+/// The inputs that the evaluations of all policy versions share, in one address family.
 pub(super) struct Scope<'a> {
     pub(super) groups: &'a Groups<'a>,
     pub(super) protocols: &'a BTreeSet<u8>,

@@ -1,9 +1,10 @@
 # `kubectl delete -f` of this manifest would delete the CRDs, and with them all ClusterNetworks and EgressGateways. This policy
-# comes last, so it is still in force when kubectl reaches the CRDs.
+# refuses that. Its finalizer keeps it in force after that command.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: tartan-crds
+  finalizers: [tartan.dev/crds]
 spec:
   matchConstraints:
     resourceRules:
@@ -14,12 +15,13 @@ spec:
       operations: [DELETE]
   validations:
   - expression: "false"
-    message: this CRD holds your settings, so it stays; to delete it, first delete the ValidatingAdmissionPolicyBinding tartan-crds
+    message: this CRD holds your settings, so it stays; to delete it, first run `kubectl tartan uninstall`
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: tartan-crds
+  finalizers: [tartan.dev/crds]
 spec:
   policyName: tartan-crds
   validationActions: [Deny]

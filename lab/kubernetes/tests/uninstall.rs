@@ -36,10 +36,13 @@ fn delete_manifest(cluster: &Shared) {
     let file = cluster.control().folder().join("tartan.yaml");
     fs::write(&file, cluster.manifest(&FLAGS).unwrap()).unwrap();
     let network = cluster.network();
-    let refused = cluster.kubectl(&["delete", "--ignore-not-found", "--filename", file.to_str().unwrap()]);
-    assert!(refused.is_err_and(|error| error.to_string().contains("tartan-crds")));
-    // After an error, kubectl does not wait for the other deletions.
-    cluster.ok(&["delete", "namespace", "tartan-system", "--ignore-not-found"]);
+    for _ in 0..2 {
+        let refused =
+            cluster.kubectl(&["delete", "--ignore-not-found", "--filename", file.to_str().unwrap()]);
+        assert!(refused.is_err_and(|error| error.to_string().contains("tartan-crds")));
+        // After an error, kubectl does not wait for the other deletions.
+        cluster.ok(&["delete", "namespace", "tartan-system", "--ignore-not-found"]);
+    }
     assert_eq!(cluster.network(), network);
 }
 

@@ -118,7 +118,7 @@ pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
         Err(error) if is_unsettled(&error) => done.warnings.push(format!("{error:#}")),
         answer => answer?,
     }
-    finish(shared, &agent, &args.places, Prompt::new(args.yes), done)
+    finish(shared, &agent, &args.places, done)
 }
 
 fn is_unsettled(error: &anyhow::Error) -> bool {
@@ -182,7 +182,7 @@ fn finish_join(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: Se
         done.warnings
             .push("the cluster has no network yet: create one with `tartan init` on any machine".into());
     }
-    finish(shared, agent, places, Prompt::new(false), done)
+    finish(shared, agent, places, done)
 }
 
 /// Joins the mesh that `machines` belong to, and waits until the agent has synchronized its state with the mesh.
@@ -407,13 +407,7 @@ fn pools(ranges: &[Cidr], preset: Preset) -> Result<Option<Vec<Pool>>> {
 }
 
 /// Configures the container runtimes for the network, and prints the result with warnings and next steps.
-fn finish(
-    shared: &Shared,
-    agent: &Agent,
-    places: &SetupPaths,
-    prompt: Prompt,
-    mut done: SetupReport,
-) -> Result<()> {
+fn finish(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: SetupReport) -> Result<()> {
     done.written.dedup();
     let runtime = runtime::Runtime::find(shared, places)?;
     let (network, socket) = (done.networks.first().cloned(), shared.socket()?);
@@ -437,7 +431,7 @@ fn finish(
             done.warnings.extend(firewall::warnings(machine, &ports));
         }
         if let Some(network) = &network {
-            configure_engines(machine, network, &socket, &status.name_servers, prompt, &mut done)?;
+            configure_engines(machine, network, &socket, &status.name_servers, &mut done)?;
         }
         // The agent reported Docker's DNS setting before this command wrote it.
         if done.written.iter().any(|path| path.ends_with("daemon.json")) {
@@ -478,7 +472,6 @@ fn configure_engines(
     network: &str,
     socket: &Path,
     name_servers: &[IpAddr],
-    prompt: Prompt,
     done: &mut SetupReport,
 ) -> Result<()> {
     let [docker, podman] = ["dockerd", "podman"].map(|name| runtime::program(root, name).is_some());
@@ -488,9 +481,8 @@ fn configure_engines(
     if podman {
         done.written.extend(podman::describe(root, network, socket)?);
         done.warnings.extend(podman::warning(root));
-        match podman::enable_socket(root, prompt) {
-            Ok(is_enabled) => done.notes.extend(is_enabled.then(|| podman::SOCKET_ENABLED.into())),
-            Err(error) => done.warnings.push(format!("{error:#}")),
+        if podman::enable_socket(root)? {
+            done.notes.push(podman::SOCKET_ENABLED.into());
         }
         done.next.push("podman run --network tartan --rm busybox ip address".into());
     }
@@ -570,15 +562,7 @@ mod tests {
         let warnings = |servers: &[&str]| {
             let servers: Vec<IpAddr> = servers.iter().map(|server| server.parse().unwrap()).collect();
             let mut done = SetupReport::default();
-            configure_engines(
-                root.path(),
-                "default",
-                Path::new("/s"),
-                &servers,
-                Prompt::new(true),
-                &mut done,
-            )
-            .unwrap();
+            configure_engines(root.path(), "default", Path::new("/s"), &servers, &mut done).unwrap();
             done.warnings.concat()
         };
         for server in ["169.254.1.53", "fd74::53"] {

@@ -38,6 +38,10 @@ pub(crate) fn replacement(api_version: Option<&str>, kind: &str) -> Option<&'sta
     RESTRICTING.iter().find(fits).map(|(.., advice)| *advice)
 }
 
+pub(crate) fn is_openshift_template(api_version: Option<&str>, kind: &str) -> bool {
+    kind == "Template" && ["", "template.openshift.io"].contains(&group(api_version.unwrap_or_default()))
+}
+
 /// Returns the argument of `tartan import` that converts another product's network settings of this kind.
 pub(crate) fn importer(api_version: Option<&str>, kind: &str) -> Option<&'static str> {
     match (group(api_version?), kind) {

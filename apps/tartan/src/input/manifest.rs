@@ -218,6 +218,11 @@ impl Manifest {
                     head.full_kind()
                 ));
             }
+            if kinds::is_openshift_template(version, kind) && holds_policy(&part.text) {
+                return Err(format!(
+                    "{file}:{first}: this Template holds a policy; render it first, with `oc process --local`"
+                ));
+            }
             if let Some(product) = kinds::importer(version, kind).filter(|_| !how.as_pods) {
                 return Err(format!(
                     "{file}:{first}: {} has no effect: convert it with `tartan import {product}`",
@@ -239,6 +244,21 @@ impl Manifest {
         }
         Ok(())
     }
+}
+
+/// Returns true unless an OpenShift Template is known to hold no network policy.
+fn holds_policy(text: &str) -> bool {
+    #[derive(Deserialize)]
+    struct Template {
+        #[serde(default)]
+        objects: Vec<Head>,
+    }
+    let Ok(Template { objects }) = object::from_yaml(text) else { return true };
+    objects.iter().any(|head| {
+        let (version, kind) = (head.api_version.as_deref(), head.kind.as_deref().unwrap_or_default());
+        let is_ours = ObjectKind::of(version, kind).is_some_and(ObjectKind::is_network_policy);
+        is_ours || kinds::replacement(version, kind).is_some()
+    })
 }
 
 fn check_keys(file: &str, part: &Part<'_>, kind: &str) -> Result<(), String> {

@@ -146,6 +146,14 @@ impl Agent {
         Agent::serving(MockHandler { is_old: true, ..MockHandler::default() })
     }
 
+    /// Returns a mock agent of an old release that stores policies without enforcing them, and reports these conditions.
+    pub(crate) fn with_dormant_policies(conditions: Value) -> Agent {
+        let unused = ObjectKind::ALL.into_iter().filter(|kind| matches!(kind, ObjectKind::Policy(_)));
+        let objects = unused.map(|kind| (kind, json!([]))).collect();
+        let conditions = Some([conditions.clone(), conditions]);
+        Agent::serving(MockHandler { is_old: true, objects, conditions, ..MockHandler::default() })
+    }
+
     /// Returns a mock agent whose count of denied packets keeps growing.
     pub(crate) fn refusing() -> Agent {
         Agent::serving(MockHandler { is_refusing: true, ..MockHandler::default() })
@@ -342,6 +350,7 @@ fn answer(request: &Request, healthy: bool) -> Value {
                       "index": 2, "source": {"file": "web.yaml", "line": 7}}},
         ]),
         Request::GroupsLeftOut => json!(0),
+        Request::AllEndpoints => json!([]),
         Request::Unmatched { .. } | Request::Outages { .. } | Request::Confirm => json!([]),
         Request::Graph => json!([
             {"from": {"names": ["shop/web"], "count": 1}, "to": {"names": ["shop/db"], "count": 1}, "protocol": "tcp",

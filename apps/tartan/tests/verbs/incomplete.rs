@@ -1,5 +1,7 @@
 //! Tests that a check on files fails if the files do not decide it.
 
+use serde_json::json;
+
 use crate::harness::Agent;
 
 const PODS: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web, labels: {app: web}}}\n---\n\
@@ -70,6 +72,27 @@ fn check(old: &str, new: &str) -> i32 {
     agent.write("old.yaml", old);
     agent.write("new.yaml", new);
     agent.tartan(&["plan", "--from", "old.yaml", "--to", "new.yaml", "--check"]).code
+}
+
+#[test]
+fn a_policy_in_an_openshift_template_is_refused() {
+    for (inner, code) in [("networking.k8s.io/v1, kind: NetworkPolicy", 2), ("v1, kind: ConfigMap", 0)] {
+        let template = format!(
+            "{PODS}---\n{{apiVersion: template.openshift.io/v1, kind: Template, objects: [{{apiVersion: {inner}}}]}}"
+        );
+        assert_eq!(check(PODS, &template), code, "{inner}");
+    }
+}
+
+#[test]
+fn a_preview_of_dormant_policies_fails_without_the_bridge_filter() {
+    let missing = json!([{"code": "BridgeFilterMissing", "severity": "warning", "count": 1, "message": "no br_netfilter"}]);
+    for (conditions, is_named) in [(missing, true), (json!([]), false)] {
+        let ran = Agent::with_dormant_policies(conditions).tartan(&["plan", "--check"]);
+        assert!(ran.stderr.contains("after the upgrade"), "{ran:?}");
+        let names_module = format!("{}{}", ran.stdout, ran.stderr).contains("modprobe br_netfilter");
+        assert_eq!((ran.code, names_module), (if is_named { 3 } else { 0 }, is_named), "{ran:?}");
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests of the commands that work on objects: `get`, `delete`, `apply`, `import flannel` and `node label`.
 
 use serde_json::{Value, json};
+use tartan_api::rpc::FailureCode;
 
 use crate::harness::{Agent, tartan};
 
@@ -127,4 +128,16 @@ fn flannels_configuration_is_imported_without_an_agent() {
     assert!(ran.code == 2 && ran.stdout.is_empty(), "{ran:?}");
     assert!(ran.stderr.starts_with(&format!("error: {name}:2:14: Backend.Type \"alloc\"")), "{}", ran.stderr);
     assert_eq!(tartan(&["import", "flannel", "/nonexistent"]).code, 2);
+}
+
+#[test]
+fn importing_flannel_keeps_stored_policies_dormant_or_fails() {
+    let import = |agent: Agent| {
+        agent.write("net-conf.json", r#"{"Network": "10.9.0.0/16", "Backend": {"Type": "vxlan"}}"#);
+        let ran = agent.tartan(&["import", "flannel", "net-conf.json"]);
+        (ran.code == 0, ran.stdout.contains("policy: false"))
+    };
+    assert_eq!(import(Agent::new()), (true, true));
+    assert_eq!(import(Agent::empty()), (true, false));
+    assert_eq!(import(Agent::failing(FailureCode::Store, "the store is away")), (false, false));
 }

@@ -81,14 +81,15 @@ impl Podman {
         });
     }
 
-    /// Reads the details of a container whose labels are known. Its other networks may have changed.
+    /// Reads the details of a running container. Its other networks may have changed, and it lacks its labels if it started
+    /// without podman's socket.
     fn refresh(&self, key: &AttachmentKey) -> Result<(), EngineError> {
-        let (_, other_networks) = self.inspect(key)?;
+        let (labels, other_networks) = self.inspect(key)?;
         let wanted = key.clone();
         if let Some(mut about) = self.ask(move |view| description(view, &wanted, false)).flatten()
-            && about.other_networks != other_networks
             && self.is_there()
         {
+            about.labels = labels;
             about.other_networks = other_networks;
             self.inbox.put(Event::Pod(PodRequest::Describe { key: key.clone(), about }));
         }

@@ -32,12 +32,18 @@ const MAX_BACKENDS: usize = 100;
 /// connection is reported in preference to an allowed one.
 ///
 /// # Errors
-/// Fails if the client or the server is unknown, or if they have no address family in common.
+/// Fails if the client or the server is unknown, or if they have no address family in common. An unassigned address of a
+/// Service range is an unknown server.
 pub fn explain(
     world: &World,
     query: &Explain,
     routing: &impl RoutingState,
 ) -> Result<Explanation, ExplainError> {
+    if let Party::Address(address) = query.destination
+        && let Some(range) = service::unassigned_in(world, address)
+    {
+        return Err(ExplainError::NoService(address, range));
+    }
     let mut trace = trace(world, routing, query)?;
     if let Some(finding) = stages::unpublished(world, &trace) {
         trace =

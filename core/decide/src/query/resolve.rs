@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use tartan_api::container::NAMESPACE;
 use tartan_api::explain::{Explain, Party};
-use tartan_model::{Attachment, DomainName, Endpoint, Family, HostPort, NodeName, PodName};
+use tartan_model::{Attachment, Cidr, DomainName, Endpoint, Family, HostPort, NodeName, PodName};
 use thiserror::Error;
 
 use crate::networks::egress;
@@ -29,6 +29,10 @@ pub enum ExplainError {
         "this node knows no Service or container that {0} means to the client; specify a pod or an address"
     )]
     NoClusterName(DomainName),
+    #[error(
+        "no Service has {0}, which is in the Service range {1}; if other machines use that range, choose another"
+    )]
+    NoService(IpAddr, Cidr),
     /// The client and the server have no address family in common.
     #[error("{from} and {to} have no address family in common")]
     NoFamily { from: Party, to: Party },

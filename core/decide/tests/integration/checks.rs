@@ -7,7 +7,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use tartan_api::explain::{Explain, Party, ProtocolNumber, Verdict};
-use tartan_decide::{Forecast, Update, World, query};
+use tartan_decide::{ExplainError, Forecast, Update, World, query};
 use tartan_model::Node;
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::object::parse;
@@ -170,14 +170,17 @@ fn cluster(network: Update) -> World {
     world
 }
 
-/// Returns the verdict of `tartan explain`, or `None` for a Service that has no endpoint for the client.
+/// Returns the verdict of `tartan explain`, or `None` if the command fails because there is no Service or endpoint.
 fn verdict(world: &World, asked: &Explain) -> Option<Verdict> {
     let routes = StubRoutes::default();
     match query::service_targets(world, asked, &[], |_| None, |_| None) {
         Some(targets) => {
             query::explain_service(world, asked, &targets, &routes).unwrap().map(|it| it.verdict)
         }
-        None => Some(query::explain(world, asked, &routes).unwrap().verdict),
+        None => match query::explain(world, asked, &routes) {
+            Err(ExplainError::NoService(..)) => None,
+            explained => Some(explained.unwrap().verdict),
+        },
     }
 }
 
@@ -251,11 +254,6 @@ fn a_forecast_never_passes_a_change_of_a_verdict() {
         }
         passed.set(passed.get() + 1);
         for asked in &connections {
-            // The cluster address of a new Service led nowhere before.
-            let address = format!("clusterIP: {},", asked.destination);
-            if edit.contains(&address) && !texts.iter().any(|text| text.contains(&address)) {
-                continue;
-            }
             let (old, new) = (verdict(&before, asked), verdict(&after, asked));
             // A Service without an endpoint has no verdict. The forecast reports it if connections worked or will work.
             let is_same = old == new || old.is_none() || new.is_none();
@@ -271,4 +269,15 @@ fn a_forecast_never_passes_a_change_of_a_verdict() {
     });
     result.unwrap_or_else(|error| panic!("{error}"));
     assert!(passed.get() > 1 && failed.get() > 1, "{passed:?} forecasts passed, and {failed:?} failed");
+}
+
+#[test]
+fn an_unassigned_service_address_has_no_verdict() {
+    let asked = connections().into_iter().find(|it| it.destination.to_string() == "10.243.0.10").unwrap();
+    for (services, expected) in [(true, None), (false, Some(Verdict::Allow))] {
+        let spec = format!("preset: canal, services: {services}");
+        let mut world = cluster(Update::Network(name(0), Some(sample_network(0, 0, &spec))));
+        world.finish_batch();
+        assert_eq!(verdict(&world, &asked), expected, "{spec}");
+    }
 }

@@ -122,6 +122,23 @@ fn apply_on_forward_policy_cuts_forwarded_connections() {
     }
 }
 
+#[test]
+fn an_edited_network_set_is_not_compared_for_translated_ports() {
+    let policy = "selector: is == 'host', applyOnForward: true, preDNAT: true, \
+                  ingress: [{action: Deny, source: {selector: has(is)}, destination: {nets: [203.0.113.9]}}, {action: Allow}]";
+    let mut before = open_node();
+    apply_batch(
+        &mut before,
+        [object("GlobalNetworkPolicy", policy), object("GlobalNetworkSet", "nets: [192.0.2.0/25]")],
+    );
+    for (range, is_left_out) in [("192.0.2.0/24", true), ("192.0.2.0/25", false)] {
+        let mut after = before.clone();
+        apply_batch(&mut after, [object("GlobalNetworkSet", &format!("nets: [{range}]"))]);
+        let not_compared = Forecast::new(&before, &after, &[]).not_compared;
+        assert_eq!(not_compared.concat().contains("preDNAT"), is_left_out, "{range}: {not_compared:?}");
+    }
+}
+
 /// The receiving node sees this node's address as the source, not the pod's address.
 #[test]
 fn pod_connections_to_other_nodes_are_evaluated_after_masquerading() {

@@ -94,7 +94,8 @@ fn condition(dice: &mut Dice, of: &mut EntityRule) {
         7 => of.namespace_selector = Some(namespace_selector(dice)),
         _ => {
             let names = dice.some(2, |dice| dice.pick(&ACCOUNTS).parse().unwrap());
-            let selector = (names.is_empty() || dice.roll(2) == 1).then(|| account_selector(dice));
+            let selector = if dice.is_one_in(4) { "all()".parse().unwrap() } else { account_selector(dice) };
+            let selector = (names.is_empty() || dice.roll(2) == 1).then_some(selector);
             of.service_accounts = Some(ServiceAccountMatch { names, selector });
         }
     }

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 
 use tartan_model::{Cidr, Family, Name, ObjectName, ProtocolNumber};
-use tartan_objects::calico::{CalicoRule, EntityRule, IcmpMatch, RuleAction};
+use tartan_objects::calico::{CalicoRule, EntityRule, IcmpMatch, RuleAction, ServiceAccountMatch};
 use tartan_objects::object::PolicyObject;
 use tartan_objects::policy::Ports;
 use tartan_objects::service::Service;
+use tartan_selector::Selector;
 
 use super::labelled::{LabelSource, Labelled, has_named_port};
 use super::{Cluster, Flow, ProxyView, protocol_number, request};
@@ -20,12 +21,14 @@ pub(super) fn decision(
     rules: &[CalicoRule],
     namespace: Option<&Name>,
 ) -> Option<RuleAction> {
-    let matcher = RuleMatcher { cluster, flow, proxy_view, namespace };
-    let decides = |rule: &&CalicoRule| rule.action != RuleAction::Log && matcher.matches(rule);
+    let decides = |rule: &&CalicoRule| {
+        let matcher = RuleMatcher { cluster, flow, proxy_view, namespace, action: rule.action };
+        rule.action != RuleAction::Log && matcher.matches(rule)
+    };
     rules.iter().find(decides).map(|rule| rule.action)
 }
 
-/// Matches a flow against the rules of one policy.
+/// Matches a flow against one rule of a policy.
 struct RuleMatcher<'a> {
     cluster: &'a Cluster,
     flow: &'a Flow,
@@ -33,6 +36,7 @@ struct RuleMatcher<'a> {
     proxy_view: ProxyView<'a>,
     /// The policy's namespace, or None for a global policy.
     namespace: Option<&'a Name>,
+    action: RuleAction,
 }
 
 /// One end of a flow.
@@ -130,16 +134,24 @@ impl RuleMatcher<'_> {
         in_namespace
             && !is_excluded(entity, labelled)
             && entity.selector.iter().all(|selector| labelled.matches(selector))
-            && entity.service_accounts.iter().all(|accounts| labelled.runs_as(accounts))
+            && entity.service_accounts.iter().all(|it| self.matches_any_object(it) || labelled.runs_as(it))
+    }
+
+    /// Returns true for a bare `all()`, which also matches network sets and host endpoints unless the rule allows.
+    fn matches_any_object(&self, accounts: &ServiceAccountMatch) -> bool {
+        let is_all = accounts.selector.as_ref().is_some_and(|it| *it.selector() == Selector::All);
+        is_all && accounts.names.is_empty() && self.action != RuleAction::Allow
     }
 
     /// Returns true if this end is a backend of the Service. A server must match by address and port, a client only by
     /// address.
     fn is_backend(&self, service: &ObjectName, end: End) -> bool {
         let Some(pod) = self.cluster.pod_at(end.address) else { return false };
+        // Without a namespace, only a Deny finds the Service.
+        let namespace =
+            service.namespace.as_ref().or(self.namespace.filter(|_| self.action == RuleAction::Deny));
         let is_named = |candidate: &Service| {
-            candidate.metadata.name == service.name
-                && Some(&candidate.metadata.namespace) == service.namespace.as_ref().or(self.namespace)
+            candidate.metadata.name == service.name && Some(&candidate.metadata.namespace) == namespace
         };
         let selects_it = |candidate: &Service| {
             let selector = &candidate.spec.selector;

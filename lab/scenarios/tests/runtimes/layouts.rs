@@ -111,5 +111,7 @@ fn members_of_podman_pods_are_replicas() {
     hosts.run("n1", "systemctl stop podman.socket; rm -f /run/podman/podman.sock");
     hosts.run("n1", &server(&format!("--network tartan {}", service("lost"))));
     hosts.wait_for("n1", &status_has("enable --now podman.socket"));
-    hosts.run("n1", "mkdir -p /run/systemd/system; tartan init --yes; test -S /run/podman/podman.sock");
+    hosts.run("n1", "mkdir -p /run/systemd/system /broken; ln -s /bin/false /broken/systemctl");
+    hosts.run("n1", "if PATH=/broken:$PATH tartan init 2>error; then exit 1; fi; grep podman.socket error");
+    hosts.run("n1", "tartan init; test -S /run/podman/podman.sock");
 }

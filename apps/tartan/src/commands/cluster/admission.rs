@@ -26,10 +26,18 @@ pub(crate) fn warning(cluster: &Kubectl) -> Option<String> {
 
 /// Deletes the admission policies that the cluster has.
 pub(super) fn remove(cluster: &Kubectl) -> Result<(), Failure> {
-    match cluster.run(&["delete", KINDS, NAME, CRD_PROTECTION, "--ignore-not-found"], &[]) {
-        Err(failure) if !lacks_kind(&failure) => Err(failure),
-        _ => Ok(()),
+    let found = match cluster
+        .run(&["get", KINDS, NAME, CRD_PROTECTION, "--ignore-not-found", "--output=name"], &[])
+    {
+        Err(failure) if lacks_kind(&failure) => return Ok(()),
+        found => found?,
+    };
+    for object in String::from_utf8_lossy(&found).lines() {
+        cluster
+            .run(&["patch", object, "--type=merge", "--patch", r#"{"metadata":{"finalizers":null}}"#], &[])?;
+        cluster.run(&["delete", object, "--ignore-not-found"], &[])?;
     }
+    Ok(())
 }
 
 fn lacks_kind(failure: &Failure) -> bool {

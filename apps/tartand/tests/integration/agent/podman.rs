@@ -2,7 +2,7 @@
 //! podman for the rest.
 
 use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -27,6 +27,12 @@ const DETAILS: &str = "/v4.0.0/libpod/containers/c1/json";
 const TICK: Duration = Duration::from_millis(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+fn start_containers(agent: &TestAgent, folder: &Path, podman: PathBuf) -> Containers {
+    let config = ContainerConfig { podman: Some(podman), ..ContainerConfig::default() };
+    let (netns, metrics) = (agent.kernel.open_own_netns(), Arc::new(Metrics::new()));
+    Containers::start_on(netns, &config, folder, folder, agent.inbox(), metrics).unwrap()
+}
+
 /// An agent that serves its unix socket.
 struct Site {
     agent: TestAgent,
@@ -39,18 +45,9 @@ impl Site {
     /// Starts an agent that looks for podman at this socket.
     fn start(folder: TempDir, podman: PathBuf) -> Site {
         let (cluster, agent) = agent_in_cluster();
-        let config = ContainerConfig { podman: Some(podman), ..ContainerConfig::default() };
-        let (netns, metrics) = (agent.kernel.open_own_netns(), Arc::new(Metrics::new()));
-        let containers = Containers::start_on(
-            netns,
-            &config,
-            folder.path(),
-            folder.path(),
-            agent.inbox(),
-            metrics.clone(),
-        );
-        let api = SocketApi::new(agent.inbox(), Arc::new(EmptyCluster), metrics);
-        let api = api.with_containers(Some(Arc::new(containers.unwrap())));
+        let containers = start_containers(&agent, folder.path(), podman);
+        let api = SocketApi::new(agent.inbox(), Arc::new(EmptyCluster), Arc::new(Metrics::new()));
+        let api = api.with_containers(Some(Arc::new(containers)));
         let server = Server::bind(&folder.path().join("tartand.sock")).unwrap();
         let serving = server.serve(Arc::new(api)).unwrap();
         Site { agent, cluster, folder, _serving: serving }
@@ -124,4 +121,18 @@ fn without_podmans_socket_a_container_is_published_with_its_option_labels() {
     site.add();
     site.until("it is open", |site| !site.labels().is_empty());
     assert_eq!(site.labels(), [json!({"tier": "front"})]);
+}
+
+#[test]
+fn a_container_that_started_without_the_socket_gets_its_labels_at_the_next_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let (absent, later) = (folder.path().join("podman.sock"), tempfile::tempdir().unwrap());
+    let mut site = Site::start(folder, absent);
+    site.add();
+    site.until("it is open", |site| !site.labels().is_empty());
+
+    let podman = FakeDocker::start(later.path());
+    podman.set_response(DETAILS, json!({"Config": {"Labels": {"app": "web"}}}));
+    let _restarted = start_containers(&site.agent, later.path(), podman.socket.clone());
+    site.until("it has its labels", |site| site.labels() == [json!({"app": "web", "tier": "front"})]);
 }

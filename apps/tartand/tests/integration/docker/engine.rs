@@ -122,7 +122,11 @@ impl FakeDocker {
 
     /// Sends an event of type `kind`, such as `container` or `network`, to all event streams.
     pub(crate) fn report_about(&self, kind: &str, action: &str) {
-        let event = json!({"Type": kind, "Action": action}).to_string();
+        self.send(&json!({"Type": kind, "Action": action}));
+    }
+
+    pub(crate) fn send(&self, event: &Value) {
+        let event = event.to_string();
         // An agent that has stopped or reconnected may have closed its previous stream by now.
         self.shared
             .state()

@@ -1,6 +1,9 @@
 //! Tests of how the agent catches up with Docker after either of them was down.
 
+use std::time::Duration;
+
 use serde_json::json;
+use tartan_model::ServiceState;
 
 use super::engine::NETWORKS;
 use super::{DB, NETWORK, POOL, Site, WEB};
@@ -122,4 +125,37 @@ fn status_names_containers_that_stayed_down() {
     site.docker.set_containers(&[("c1", "web", "running", "", "web")]);
     site.docker.report("start");
     site.until_warned("ContainersStayedDown", false);
+}
+
+#[test]
+fn a_container_that_survives_its_stop_signal_gets_no_connections_until_it_restarts() {
+    let mut site = Site::start();
+    site.docker.set_network(NETWORK, POOL, &[("c1", "web", WEB)]);
+    site.docker.set_containers(&[("c1", "web", "running", "", "web")]);
+    site.join(WEB, &json!({}));
+    let state = |site: &Site| {
+        let published = site.cluster.published_by(&site.agent.id());
+        Some(published.first()?.role.as_ref().map_or(ServiceState::Running, |role| role.state))
+    };
+    let compare_twice = |site: &mut Site| {
+        for _ in 0..2 {
+            let before = site.comparisons();
+            site.docker.report("die");
+            site.until("the agent compares", |site| site.comparisons() > before);
+        }
+    };
+    let event = |action: &str| json!({"Type": "container", "Action": action, "Actor": {"ID": "c1", "Attributes": {"signal": "15"}}});
+    compare_twice(&mut site);
+    site.until("it runs", |site| state(site) == Some(ServiceState::Running));
+    site.docker.send(&event("kill"));
+    site.until("it is stopping", |site| state(site) == Some(ServiceState::Stopping));
+
+    // Docker still lists the container as running.
+    site.cluster.advance(Duration::from_mins(11));
+    compare_twice(&mut site);
+    site.agent.settle();
+    assert_eq!(state(&site), Some(ServiceState::Stopping));
+
+    site.docker.send(&event("start"));
+    site.until("it runs again", |site| state(site) == Some(ServiceState::Running));
 }

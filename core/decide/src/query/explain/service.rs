@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::{Explain, Party};
 use tartan_bgp::PeerReport;
-use tartan_model::Family;
+use tartan_model::{Cidr, Family};
 use tartan_policy::explain::Flow;
 use tartan_services::why_unserved;
 
@@ -12,6 +12,8 @@ use crate::bgp::carried::uncarried_address;
 use crate::query::evaluation::{Delivery, ServiceEntry, Unserved, deliver, frontend_at};
 use crate::query::resolve::address_pairs;
 use crate::query::unannounced_addresses;
+use crate::services::has_services;
+use crate::services::node::service_ranges;
 use crate::{World, addresses};
 
 /// The destinations of connections to one port of a Service.
@@ -82,6 +84,15 @@ pub fn service_targets(
         }
     };
     Some(found)
+}
+
+/// Returns the range from which a Service may get an address, if nothing in the cluster has that address yet.
+pub(super) fn unassigned_in(world: &World, address: IpAddr) -> Option<Cidr> {
+    let range = service_ranges(world).into_iter().find(|range| range.contains(address))?;
+    let mut services = world.services.proxy().catalog().services();
+    let is_used = addresses::node_at(world, address).is_some()
+        || services.any(|service| service.spec.addresses.contains(&address));
+    (has_services(world) && !is_used).then_some(range)
 }
 
 /// Describes a connection to a cluster or LoadBalancer address whose Service lacks the port.

@@ -39,6 +39,13 @@ loadBalancers: false
 # Maximum number of ARP frames that an agent sends for LoadBalancer and egress addresses in a second. By default, 200.
 arpRateLimit:
 
+# Further settings of the agent: its log level, the backend of its anti-spoofing guards, the sleeve's only cipher, and whether it
+# probes other nodes. By default, info, bpf, the fastest, and true.
+log:
+guards:
+cipher:
+probes:
+
 # Outside a Helm release: the seconds after which Kubernetes deletes the finished installer Job, or -1 to keep it.
 installerTtlSeconds: 0
 

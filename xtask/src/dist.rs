@@ -21,7 +21,10 @@ Examples:
 const PROGRAMS: [(&str, &str); 3] =
     [("tartand", "usr/sbin"), ("tartan", "usr/bin"), ("tartan-cni", "usr/lib/cni")];
 /// Other files to install: the source path under `deploy`, and the destination.
-const FILES: [(&str, &str); 9] = [
+const FILES: [(&str, &str); 12] = [
+    ("firewall/firewalld.xml", "usr/lib/firewalld/services/tartan.xml"),
+    ("firewall/ufw", "etc/ufw/applications.d/tartan"),
+    ("systemd/tartand-firewall.service", "usr/lib/systemd/system/tartand-firewall.service"),
     ("systemd/tartand.service", "usr/lib/systemd/system/tartand.service"),
     ("systemd/modules.conf", "usr/lib/modules-load.d/tartan.conf"),
     ("network/NetworkManager.conf", "usr/lib/NetworkManager/conf.d/tartan.conf"),

@@ -16,10 +16,10 @@ use nix::sys::signalfd::SignalFd;
 use tartan_api::rpc::FailureCode;
 use tartan_decide::{Scope, ServiceSettings, ServiceUpdate, Update};
 use tartan_kernel::trim_heap;
-use tracing::info;
+use tracing::{error, info};
 
 use crate::authorizer::Authorizer;
-use crate::cluster::{ClusterBackend, ClusterSync, Exit};
+use crate::cluster::{ClusterBackend, ClusterSync, Exit, SavedCopy};
 use crate::conntrack::Conntrack;
 use crate::denials::DenialLog;
 use crate::event::{Event, Events};
@@ -30,6 +30,7 @@ use crate::installation::Installation;
 use crate::kernel::{Freshness, KernelSync, Needs, NodeKernel, UplinkConfig};
 use crate::lookups::Lookups;
 use crate::metrics::Metrics;
+use crate::monitor::pod_names;
 use crate::name_status::{NameClients, NameStatus};
 use crate::node::Identity;
 use crate::pods::{PodRequest, Pods};
@@ -184,6 +185,11 @@ impl<K: NodeKernel> Agent<K> {
     /// Returns the clients of the DNS server, which the agent keeps up to date.
     pub fn name_clients(&self) -> NameClients {
         self.names.clients()
+    }
+
+    /// Makes the agent report the state of the node's copy of the store, and delete it when the node leaves.
+    pub(crate) fn keep_copy(&mut self, copy: SavedCopy) {
+        self.cluster.copy = copy;
     }
 
     /// Makes the flow log start from its history, and report the archive's state.
@@ -413,7 +419,18 @@ impl<K: NodeKernel> Agent<K> {
         let mut queries = Vec::new();
         for event in self.events.drain() {
             match event {
-                Event::Cluster(event) => self.cluster.handle(event, &mut self.state, now),
+                Event::Cluster(event) => {
+                    self.cluster.handle(event, &mut self.state, now);
+                    if self.cluster.take_replaced() {
+                        let pods =
+                            Vec::from_iter(self.state.world().workloads.in_service().map(|it| &it.pod));
+                        let pods = pod_names(pods.into_iter());
+                        error!(
+                            "another node has taken over this node's addresses; disconnecting these pods: {pods}"
+                        );
+                        self.pods.detach_all(&mut self.state, &mut self.kernel);
+                    }
+                }
                 Event::Pod(PodRequest::Add { reply, .. }) if self.cluster.is_leaving() => {
                     reply.send(Err(failure(FailureCode::Stopping, "this node is leaving the cluster")));
                 }

@@ -105,6 +105,9 @@ fn with_entry(list: &Value, entry: Map<String, Value>) -> Value {
         Some(own) => *own = entry.into(),
         None => new = conflist::list(entry),
     }
+    if let (Some(new), Some(value)) = (new.as_object_mut(), list.get("disableGC")) {
+        new.insert("disableGC".into(), value.clone());
+    }
     new
 }
 

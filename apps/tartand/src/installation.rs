@@ -34,6 +34,8 @@ pub struct Installation {
     is_store_unprotected: bool,
     /// True if the kernel's lockdown forbids the BPF anti-spoofing programs that the configuration asks for.
     is_locked_down: bool,
+    /// True if this process has read its configuration from its arguments, and can do that again.
+    rereads_config: bool,
     /// The error from the last attempt to write Tartan's CNI configuration. Clones share it.
     write_failure: Arc<Mutex<Option<String>>>,
 }
@@ -71,6 +73,7 @@ impl Installation {
             sleeve_port,
             is_store_unprotected: matches!(config.store, StoreUrl::Etcd(_)) && config.etcd.etcd_ca.is_none(),
             is_locked_down,
+            rereads_config: true,
             write_failure: Arc::default(),
         }
     }
@@ -212,6 +215,14 @@ impl Monitored for Installation {
         }
         if !out.includes(Severity::Warning) {
             return;
+        }
+        if self.rereads_config
+            && let Err(error) = Config::load(tartan_api::VERSION)
+        {
+            let message = format!(
+                "the agent would not start again, and still runs with its previous settings: {error}"
+            );
+            out.add(Code::ConfigurationInvalid, message);
         }
         for path in self.missing_chained_plugins() {
             let message = format!(

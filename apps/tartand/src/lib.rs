@@ -3,6 +3,7 @@
 pub mod agent;
 pub mod api;
 pub mod authorizer;
+mod boot;
 pub mod cluster;
 pub mod config;
 pub mod conflist;
@@ -24,6 +25,7 @@ mod monitor;
 pub mod name_status;
 pub mod names;
 pub mod node;
+mod node_name;
 pub mod pods;
 mod poll;
 mod program;

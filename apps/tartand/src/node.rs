@@ -1,7 +1,7 @@
 //! The node's identity (a name, and an ID stored on disk), and the lock that prevents a second agent from running.
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::thread::sleep;
@@ -29,7 +29,8 @@ pub(crate) const ID: &str = "node.json";
 /// The file in the state directory that identifies the machine on which the ID is used.
 const MACHINE: &str = "machine.json";
 /// The other files that belong to one node only: its pod records, its keys, and its share of the mesh's state.
-const RECORDS: [&str; 10] = [
+const RECORDS: [&str; 11] = [
+    crate::node_name::FILE,
     "records.db",
     "records.db-wal",
     "records.db-shm",
@@ -41,6 +42,8 @@ const RECORDS: [&str; 10] = [
     "mesh.db-shm",
     "mesh.key",
 ];
+/// The contents of the lock file. The previous release empties the file, and does not update the node's copy of the store.
+const KEEPS_COPY: &[u8] = b"store.db is up to date\n";
 /// The name of the abstract socket that locks the network namespace. Such names are per namespace (unix(7)).
 const NAMESPACE: &[u8] = b"tartand";
 
@@ -75,9 +78,18 @@ impl Lock {
         fs::create_dir_all(state_dir)
             .with_context(|| format!("cannot create the state directory {}", state_dir.display()))?;
         let path = state_dir.join("tartand.lock");
-        let file = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
+        let file = File::options().append(true).create(true).open(&path);
+        let file = file.with_context(|| format!("cannot write {}", path.display()))?;
         let until = Instant::now() + LOCK_TIMEOUT;
         let state = lock_file(file, until).map_err(|_| taken(path.display().to_string()))?;
+        if fs::read(&path).ok().as_deref() != Some(KEEPS_COPY) {
+            crate::cluster::saved::remove(state_dir);
+            // After a failure, the next agent ignores the copy too.
+            let _ = state
+                .set_len(0)
+                .and_then(|()| (&*state).write_all(KEEPS_COPY))
+                .and_then(|()| state.sync_all());
+        }
         loop {
             if let Some(namespace) = claim_namespace()? {
                 return Ok(Lock { _state: state, _namespace: Some(namespace) });

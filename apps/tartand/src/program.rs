@@ -18,9 +18,8 @@ use tracing_subscriber::EnvFilter;
 use crate::agent::{Agent, End, Parts};
 use crate::api::{HttpApi, SocketApi, show_health};
 use crate::authorizer::AuthorizerThread;
-use crate::cluster::{self, IdentityTaken};
+use crate::cluster::{self, IdentityTaken, Owner, SavedCopy};
 use crate::config::{Config, Guards, StoreUrl, print_error, print_man_page};
-use crate::conflist;
 use crate::containers::{Containers, DaemonSettings};
 use crate::event::Inbox;
 use crate::flows::Archive;
@@ -34,6 +33,7 @@ use crate::state::{Backup, Journal};
 use crate::systemd::{self, LogWriter};
 use crate::tunnel::{TunnelConfig, TunnelThread};
 use crate::wireguard::WireGuardConfig;
+use crate::{boot, conflist, node_name};
 
 /// The log target of messages about the program as a whole.
 const LOG: &str = "tartand";
@@ -54,18 +54,20 @@ pub fn main(commit: &str) -> ExitCode {
     #[cfg(feature = "kubernetes")]
     if std::env::args().nth(1).is_some_and(|word| word == "change-feed") {
         start_log("info");
-        return match cluster::kube::run_change_feed(std::env::args_os().nth(2).map(Into::into)) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                print_error(&format_args!("{error:#}"));
-                ExitCode::from(EXIT_INVALID)
-            }
-        };
+        return exit_code(cluster::kube::run_change_feed(std::env::args_os().nth(2).map(Into::into)));
+    }
+    // The unit `tartand-firewall` passes this flag. It must work even if the configuration is invalid.
+    if std::env::args().nth(1).is_some_and(|word| word == "--restore-firewall") {
+        start_log("info");
+        return exit_code(boot::restore_firewall(&Config::find_state_dir()));
     }
     let config = match Config::load(tartan_api::version_with_commit(commit).leak()) {
         Ok(config) => config,
         Err(refused) => return refused.exit(),
     };
+    if config.only_validates {
+        return exit_code(config.check_files());
+    }
     start_log(&config.log);
     match run(&config) {
         Ok(End::Stop) => ExitCode::SUCCESS,
@@ -81,6 +83,12 @@ pub fn main(commit: &str) -> ExitCode {
             ExitCode::from(if is_unreachable { EXIT_STORE_UNREACHABLE } else { EXIT_INVALID })
         }
     }
+}
+
+fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    print_error(&format_args!("{error:#}"));
+    ExitCode::from(EXIT_INVALID)
 }
 
 fn start_log(filter: &str) {
@@ -114,14 +122,19 @@ fn run(config: &Config) -> anyhow::Result<End> {
     let machine = Machine::find(config.machine.clone());
     let backup = restore_state(config)?;
     let mut identity = Identity::load_or_make(&config.state_dir, config.node_name.clone(), &machine)?;
+    identity.name = node_name::find(config);
     let metrics = Arc::new(Metrics::new());
     let (inbox, events) = Inbox::new()?;
     // Start the userspace tunnel first, because its traffic is interrupted until it runs. A node that may be a clone
     // must register with the cluster before it starts the tunnel.
     let start = |identity: &Identity| start_tunnel(config, identity, &inbox);
     let mut tunnel = identity.is_original.then(|| start(&identity)).transpose()?;
-    let join = |identity: &Identity| cluster::start(identity, config, &metrics, inbox.cluster_events());
-    let cluster = match join(&identity) {
+    let join = |identity: &Identity| {
+        let copy = open_copy(config, identity, &machine);
+        let joined = cluster::start(identity, config, &metrics, copy.clone(), inbox.cluster_events());
+        anyhow::Ok((joined.inspect_err(|_| copy.close())?, copy))
+    };
+    let (cluster, copy) = match join(&identity) {
         Err(error) if error.is::<IdentityTaken>() => {
             warn!(target: LOG, "{error:#}");
             tunnel = None;
@@ -134,6 +147,9 @@ fn run(config: &Config) -> anyhow::Result<End> {
     if cluster.is_registered()
         && let Err(error) = identity.confirm(&config.state_dir, &machine)
     {
+        warn!(target: LOG, "{error:#}");
+    }
+    if let Err(error) = node_name::keep(config, &identity.name) {
         warn!(target: LOG, "{error:#}");
     }
     // The tunnel is dropped last, so that it forwards packets until just before the next agent starts.
@@ -170,6 +186,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
         services: config.services.clone(),
     };
     let mut agent = Agent::build(parts, Instant::now())?;
+    agent.keep_copy(copy.clone());
     agent.keep_gateways_in(config.run_dir.join("gateways.json"));
     agent.keep_checksum_need_in(config.state_dir.join("needs-checksums"));
     agent.read_lookups(config.run_dir.join("lookups.json"));
@@ -223,8 +240,20 @@ fn run(config: &Config) -> anyhow::Result<End> {
     // From here on, requests fail with "the agent is stopping". The kernel keeps forwarding packets.
     drop(agent);
     server.shutdown();
+    copy.close();
     cluster.stop();
     outcome
+}
+
+fn open_copy(config: &Config, identity: &Identity, machine: &Machine) -> SavedCopy {
+    let owner = Owner {
+        id: identity.id,
+        name: identity.name.clone(),
+        store: config.store.to_string(),
+        labels: config.labels.clone(),
+        mesh_port: config.mesh_port,
+    };
+    SavedCopy::open(&config.state_dir, &owner, !identity.has_changed_machine(&config.state_dir, machine))
 }
 
 /// Restores a Kubernetes node's state directory if it is lost, and returns the backup to maintain.

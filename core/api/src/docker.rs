@@ -212,7 +212,7 @@ pub struct EndpointOptions {
     #[serde(rename = "com.docker.network.portmap", default, deserialize_with = "nullable")]
     pub ports: Vec<PortBinding>,
     /// True if another network is the container's gateway for IPv6 (Docker 28).
-    #[serde(rename = "com.docker.network.driver.no_proxy_6to4", default)]
+    #[serde(rename = "com.docker.network.driver.private.no_proxy_6to4", default)]
     pub is_ipv4_only: bool,
     /// The `driver-opt` values, and dockerd's remaining options.
     #[serde(flatten)]

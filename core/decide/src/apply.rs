@@ -155,6 +155,10 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             world.ipam.restore_released(&network, block, address);
             Effects::default()
         }
+        Update::PreviousAddresses(previous) => {
+            world.ipam.previous = previous;
+            Effects::default()
+        }
         Update::CooldownEnded(released) => allocations::end_cooldown(world, released),
         Update::Waiting(requests) => allocations::set_waiting(world, requests),
         Update::Reserving(reservations) => allocations::set_reserving(world, reservations),

@@ -368,9 +368,13 @@ fn decide_endpoint(world: &World, key: &AttachmentKey) -> Decision {
     conditions.extend(table::over_limit(world, endpoint));
     conditions.extend(containers::extra_sources(world, endpoint).err().map(|blocked| *blocked));
     let mtu = served.and_then(|network| paths::pod_mtu(world, network));
+    // The block's new owner gives the same addresses to its own pods.
+    let is_foreign =
+        |block| world.ipam.owner(&endpoint.network, block).is_some_and(|it| it != world.local.id());
+    let is_taken_over = served.is_some_and(|it| !it.is_segment()) && endpoint.blocks.iter().any(is_foreign);
+    let is_open = mtu.is_some() && !leaving && !is_taken_over;
     // Without an MTU the link stays down, so the fallback value does not matter.
-    let choice =
-        endpoint_choice(world, endpoint.clone(), mtu.unwrap_or(Mtu::IPV6_MIN), mtu.is_some() && !leaving);
+    let choice = endpoint_choice(world, endpoint.clone(), mtu.unwrap_or(Mtu::IPV6_MIN), is_open);
     Decision { choice: Some(Choice::Endpoint(choice)), conditions, ..Decision::default() }
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod borrowing;
 pub(crate) mod calico;
 pub(crate) mod fixed;
 pub(crate) mod loans;
+pub(crate) mod previous;
 pub(crate) mod request;
 pub(crate) mod state;
 

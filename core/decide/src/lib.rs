@@ -54,6 +54,7 @@ pub use condition::Condition;
 pub use dns::AddressOwner;
 pub use gateways::{GatewayUpdate, Gateways};
 pub use ipam::blocks::{NoFreeBlock, PoolBlocks};
+pub use ipam::previous::PreviousAddresses;
 pub use ipam::request::{AddressRequest, Reservation};
 pub use ipam::state::{AddressInBlock, Allocations, Loan};
 pub use local::LocalNode;

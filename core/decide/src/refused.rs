@@ -99,6 +99,8 @@ pub enum Refused {
     /// This node has lent the requested address to another node.
     #[error("{0} is in use on another node; it is released when the pod there is deleted")]
     Lent(IpAddr),
+    #[error("{address} is kept for {pod} until the store is reachable")]
+    Kept { address: IpAddr, pod: PodName },
     /// The requested address is in use, or is not assignable to a pod.
     #[error("the requested address is not free: {0}")]
     NotFree(#[source] IpamError),
@@ -135,6 +137,7 @@ impl Refused {
             | Refused::NoPodPool { .. }
             | Refused::UnknownPool { .. }
             | Refused::NotLent { .. }
+            | Refused::Kept { .. }
             | Refused::Lent(_) => true,
             Refused::NoPool { .. }
             | Refused::NoSubnet { .. }

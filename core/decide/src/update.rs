@@ -135,6 +135,8 @@ pub enum Update {
     LeftCluster,
     /// An address that was released before a restart, restored from the journal. The oldest release is sent first.
     RestoredRelease(NetworkName, Cidr, IpAddr),
+    /// Replaces the addresses that are kept for the pods that had them before the agent started.
+    PreviousAddresses(crate::PreviousAddresses),
     /// The cooldown of a released or reserved address has ended, so any pod may get the address.
     CooldownEnded(AddressInBlock),
     /// Replaces the set of pods that wait for an address.

@@ -64,7 +64,7 @@ codes! {
         ForeignCniConfig, ForeignRuleBlocksPods, HostInterfaceUnknown, HostPortTaken, IpPoolsOverlap,
         MixedAttachments, NetworkGone, NodeKeyShared, NodeKeyUnusable, ObjectNotAccepted, PasswordFileUnusable,
         PodInterfaceIncomplete, PodsOutsideSegment, PolicyNotUnderstood, PolicyTooLarge,
-        ReservedBlockHeldElsewhere, RuntimeWithoutNetwork, SleeveNotRunning, StoreLostEntries,
+        ReservedBlockHeldElsewhere, RunsFromCopy, RuntimeWithoutNetwork, SleeveNotRunning, StoreLostEntries,
         UnderlayMtuTooSmall,
     }
     Degraded {
@@ -94,7 +94,7 @@ codes! {
         ServiceHostSetupFailed, ServiceNotServed,
         RangeFull, RecountWaits, RunsCalico, RunsFlannel, SleevePortShut, TierMissing, UnderlayNeedsChecksum,
         UnusedObjectNotUnderstood, EgressGatewayProblem, EgressPortsExhausted,
-        HostRuleOnlyForDocker, PolicyBypassed, SavedRulesetHasTartan,
+        ConfigurationInvalid, HostRuleOnlyForDocker, PolicyBypassed, SavedRulesetHasTartan, StoreCopyNotSaved,
         NodesLackNodeKeys, PasswordUnused, StoreWithoutTls, WireGuardUnavailable,
     }
 }

@@ -11,7 +11,7 @@ use crate::nat::{self, Behind, NatRouter};
 use crate::programs::Programs;
 use crate::state::{self, NodeState, State};
 use crate::wire::Layout;
-use crate::{agent, cni, fault, machine, pod, racks, up, wire};
+use crate::{agent, cni, fault, machine, pod, racks, store, up, wire};
 
 /// Adds a node, and waits until it is connected to all other nodes.
 ///
@@ -84,6 +84,9 @@ pub fn reboot(lab: &LabName, name: &LabNode, programs: &Programs) -> Result<()> 
     machine::reboot(lab, name)?;
     plug(lab, node, state.layout())?;
     agent::start(lab, name, programs)?;
+    if store::is_stopped(&state) {
+        return agent::wait_for_answer(lab, name, up::patience(1), &|| Ok(()));
+    }
     wait_for_all(&state::load(lab)?)
 }
 

@@ -157,6 +157,11 @@ pub fn wipe(lab: &LabName) -> Result<()> {
     if ran { state.store.start(lab, state.underlay) } else { Ok(()) }
 }
 
+/// Returns true if the lab's etcd is stopped, so that no agent can be healthy.
+pub(crate) fn is_stopped(state: &State) -> bool {
+    etcd_members(state).is_ok_and(|members| members.iter().all(|member| member.pid().is_none()))
+}
+
 fn etcd_members(state: &State) -> Result<Vec<Member<'_>>> {
     if !matches!(state.store, LabStore::Etcd(_)) {
         let name = &state.name;

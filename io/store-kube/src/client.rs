@@ -78,7 +78,7 @@ impl KubeClient {
         read: impl Fn(&RawValue) -> T + Send + 'static,
         mut report: impl FnMut(Event<T>) -> bool + Send + 'static,
     ) {
-        self.follow(resource, Box::new(move |event| report(event.map(&read))));
+        self.watch_from(resource, Vec::new(), Box::new(move |event| report(event.map(&read))));
     }
 
     /// Works like [`KubeClient::watch`], for CustomResourceDefinitions or APIServices. Each change also wakes the watches that
@@ -99,10 +99,11 @@ impl KubeClient {
         });
     }
 
-    /// The non-generic part of [`KubeClient::watch`], split out so that it is compiled only once.
-    fn follow(&self, resource: Resource, report: Report) {
+    /// Works like [`KubeClient::watch`], for a caller that already has the objects named `known`. The first list reports all
+    /// objects, and the deletion of those that are gone.
+    pub fn watch_from(&self, resource: Resource, known: Vec<String>, report: Report) {
         // The task ends when the thread stops or `report` returns false.
-        self.runtime.spawn(Watcher::new(self.api.clone(), resource, report).run());
+        self.runtime.spawn(Watcher::new(self.api.clone(), resource, known, report).run());
     }
 
     /// Returns false if the API server was found unreachable and has not responded since. Sends no request.

@@ -23,4 +23,4 @@ pub use config::{ConfigError, KubeConfig};
 pub use error::{KubeError, Refusal};
 pub use resource::Resource;
 pub use serde_json::value::RawValue;
-pub use watch::{Event, Pause};
+pub use watch::{Event, Pause, Report};

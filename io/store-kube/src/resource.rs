@@ -160,6 +160,11 @@ impl Resource {
         self
     }
 
+    /// Returns true while the watch is paused.
+    pub fn is_paused(&self) -> bool {
+        self.pause.as_ref().is_some_and(Pause::has_begun)
+    }
+
     /// Returns the kind's primary API location.
     pub(crate) fn first(&self) -> Place {
         self.first

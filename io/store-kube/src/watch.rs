@@ -65,7 +65,7 @@ pub enum Event<T> {
 
 impl<T> Event<T> {
     /// Converts the object of a `Put` event with `read`, and passes other events through.
-    pub(crate) fn map<U>(self, read: impl FnOnce(T) -> U) -> Event<U> {
+    pub fn map<U>(self, read: impl FnOnce(T) -> U) -> Event<U> {
         match self {
             Event::Put(name, object) => Event::Put(name, read(object)),
             Event::Deleted(name) => Event::Deleted(name),
@@ -109,7 +109,7 @@ impl From<serde_json::Error> for Interruption {
 type Outcome<T> = Result<T, Interruption>;
 
 /// Callback that receives watch events, with objects as raw JSON. It returns false to stop the watch.
-pub(crate) type Report = Box<dyn FnMut(Event<&RawValue>) -> bool + Send>;
+pub type Report = Box<dyn FnMut(Event<&RawValue>) -> bool + Send>;
 
 /// Objects that appear to be deleted, and the time at which to report their deletion.
 #[derive(Debug, Default)]
@@ -151,7 +151,9 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    pub(crate) fn new(api: Api, resource: Resource, report: Report) -> Watcher {
+    pub(crate) fn new(api: Api, resource: Resource, names: Vec<String>, report: Report) -> Watcher {
+        let mut known = Known::default();
+        known.replace(names);
         Watcher {
             changes: api.definitions().subscribe(),
             api,
@@ -159,7 +161,7 @@ impl Watcher {
             position_of_place: 0,
             resource,
             report,
-            known: Known::default(),
+            known,
             leaving: PendingDeletions::default(),
             absent_since: None,
             definition: None,

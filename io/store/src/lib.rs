@@ -4,6 +4,7 @@
 //! independent of any database. A watch provides a file descriptor for `poll`, so one thread can wait for many stores and
 //! sockets without an async runtime.
 
+mod copy;
 mod database;
 mod error;
 mod key;
@@ -19,6 +20,7 @@ use std::fmt;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+pub use copy::{CopyChanges, CopyFile};
 pub use error::StoreError;
 pub use key::{
     BLOCKS, BlockKey, DELETED, EGRESS_TO_NODE, ENDPOINTS, EntryKey, NETWORKS, NODES, NoBlock, Owner,

@@ -10,6 +10,7 @@
 mod agents;
 pub mod applications;
 pub mod before;
+pub mod booted_hosts;
 pub mod calls;
 mod capture;
 mod cluster;

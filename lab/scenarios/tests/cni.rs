@@ -111,7 +111,7 @@ fn check_verifies_the_container_and_its_namespace() {
 }
 
 #[test]
-fn gc_removes_only_unlisted_attachments_of_its_own_network() {
+fn gc_removes_only_ended_and_unlisted_attachments_of_its_own_network() {
     let lab = Lab::up("t-cni", &["--nodes", "1", "--pods", "1", "--family", "dual"]);
     let before = state(&lab);
     let made: Vec<Container> = (0..4).map(|n| Container::make(&lab, "n1", n)).collect();
@@ -123,9 +123,15 @@ fn gc_removes_only_unlisted_attachments_of_its_own_network() {
     // GC without a list of valid attachments fails and removes nothing.
     assert_eq!(refusal(&pods[0].call_with("GC", &[])).0, 7);
     assert_eq!(refusal(&pods[0].call_with("GC", &[("cniVersion", "1.0.0".into())])).0, 1);
+    // CRI-O lists no pod for a network that Multus calls.
+    assert_eq!(pods[0].call_with("GC", &[("cni.dev/valid-attachments", Value::Null)]).code, 0);
     assert_eq!(kept_endpoints(&lab).len(), 5);
-    let run = pods[0].call_with("GC", &[("cni.dev/valid-attachments", listed.clone())]);
-    assert_eq!((run.code, run.stdout.as_str()), (0, ""), "{run:?}");
+    made[1..3].iter().for_each(Container::renew);
+    wait_until("the ended pods are collected", Duration::from_secs(20), || {
+        let run = pods[0].call_with("GC", &[("cni.dev/valid-attachments", listed.clone())]);
+        assert_eq!((run.code, run.stdout.as_str()), (0, ""), "{run:?}");
+        kept_endpoints(&lab).len() <= 3
+    });
     let stays: BTreeSet<String> = kept_endpoints(&lab).into_iter().collect();
     let expected = [&pods[0], &pods[3]].map(|pod| format!("endpoint/{}/eth0", pod.id()));
     assert!(expected.iter().all(|key| stays.contains(key)) && stays.len() == 3, "{stays:?}");
@@ -136,13 +142,9 @@ fn gc_removes_only_unlisted_attachments_of_its_own_network() {
             "GC disconnected a pod that was listed or is in another network"
         );
     }
-    assert!(!pods[1].pings("eth0", "10.244.0.2"));
-    assert_eq!(pods[0].call_with("GC", &[("cni.dev/valid-attachments", listed)]).code, 0);
     let again = addresses(&pods[1].add());
     assert!(!given.contains(&again), "an address was reused while unused ones are left: {again:?}");
-    for pod in [&pods[0], &pods[3]] {
-        assert_eq!(pod.call_with("GC", &[("cni.dev/valid-attachments", Value::Null)]).code, 0);
-    }
+    [0, 1, 3].into_iter().for_each(|number| pods[number].del());
     assert_state_restored(&lab, &before);
     // The lab's own pod remains, because its CNI network name differs from all those that GC ran for.
     assert_eq!(kept_endpoints(&lab).len(), 1);

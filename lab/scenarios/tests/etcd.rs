@@ -32,7 +32,7 @@ fn member(lab: &Lab, number: usize) -> Pid {
 }
 
 #[test]
-fn an_outage_changes_nothing_in_the_kernel_and_agents_that_start_in_it_wait() {
+fn an_outage_changes_nothing_in_the_kernel_and_agents_without_a_copy_wait() {
     let lab = Lab::up("t-etcd-out", &["--store", "etcd", "--nodes", "3", "--pods", "1", "--family", "dual"]);
     let before = ["n1", "n2", "n3"].map(|node| lab.ways(node));
     let probes = probes(&lab, &["p1", "p2", "p3"]);
@@ -53,8 +53,10 @@ fn an_outage_changes_nothing_in_the_kernel_and_agents_that_start_in_it_wait() {
     let applied = lab.verb("n1", &["get", "ClusterNetwork"]);
     assert_eq!(applied.code, 3, "{applied:?}");
 
-    // An agent that starts during the outage can remove pods, but cannot add any.
-    lab.end_agent("n2", Signal::SIGKILL);
+    // An agent that starts with a truncated copy of the store can remove pods, but cannot add any.
+    lab.end_agent("n2", Signal::SIGTERM);
+    let copy = fs::File::options().write(true).open(lab.file("n2", "state/store.db")).expect("a copy");
+    copy.set_len(6000).expect("a shorter file");
     lab.start_agent("n2");
     assert_eq!(lab.verb("n2", &["status"]).code, 1);
     lab.lab(&["pod", "rm", "gone"]).ok();
@@ -90,8 +92,8 @@ fn agents_restore_lost_entries_after_a_wipe_or_snapshot_restore() {
 
     lab.lab(&["store", "wipe"]).ok();
     wait_until("all keys are restored", WAIT_TIMEOUT, || {
-        // The keys are three nodes, three blocks of each family, three pods, and a network.
-        lab.etcd_keys("").len() == 13
+        // The keys are three nodes, three blocks of each family, three pods, a network, and the refill's marker.
+        lab.etcd_keys("").len() == 14
     });
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
     let status = lab.status("n1");

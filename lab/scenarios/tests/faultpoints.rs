@@ -41,9 +41,9 @@ fn crash_cases(point: Point) -> Vec<(&'static str, &'static str, bool)> {
         }
         Point::AddKept => vec![("tartand", "ADD", true)],
         // The agent does not save that it has shut a pod's link, because it has not answered the runtime yet.
-        Point::DelTaken | Point::DelShut => vec![("tartand", "DEL", true), ("tartand", "GC", true)],
+        Point::DelTaken | Point::DelShut => vec![("tartand", "DEL", true)],
         Point::DelReleased | Point::DelAnswered => {
-            vec![("tartand", "DEL", false), ("tartand", "GC", false)]
+            vec![("tartand", "DEL", false)]
         }
     }
 }
@@ -110,7 +110,13 @@ impl Stage<'_> {
     fn clear(&self, container: &Container, next: Next, stays: bool) {
         match next {
             Next::Del => container.del(),
-            Next::Gc => drop(run_plugin(&mut container.command("GC"), &conf(container)).0.ok()),
+            Next::Gc => {
+                container.renew();
+                wait_until("the ended pod is collected", WAIT_TIMEOUT, || {
+                    run_plugin(&mut container.command("GC"), &conf(container)).0.ok();
+                    kept_endpoints(self.lab) == self.kept
+                });
+            }
             Next::Restart => {
                 self.kill_agent();
                 self.start_agent();
@@ -145,7 +151,7 @@ impl Stage<'_> {
     }
 }
 
-/// Returns the plugin's configuration. It lists no valid attachments, so a GC removes every attachment of the CNI network.
+/// Returns the plugin's configuration. It lists no valid attachments, so a GC removes the attachment of every ended pod.
 fn conf(container: &Container) -> Value {
     let mut conf = container.conf();
     conf["cni.dev/valid-attachments"] = json!([]);

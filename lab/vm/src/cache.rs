@@ -24,6 +24,7 @@ const RUNTIMES: &str =
 const NEWER_RUNTIMES: &str =
     "podman,netavark,aardvark-dns,crun,containerd,runc,docker-cli,docker-compose,libelf1t64";
 const SERVER: &str = "ufw,firewalld,dbus,fail2ban,ipset,openssh-server,caddy,curl";
+const BOOTED: &str = "systemd-sysv,dbus,kmod,ifupdown,network-manager,firewalld,ufw,etcd-server";
 /// The release that the tools come from.
 const NEWEST: Release = Release::Trixie;
 
@@ -43,6 +44,9 @@ pub enum Release {
     /// Debian 13 with firewalls, an SSH server and a reverse proxy. It runs only in Linux namespaces.
     #[value(name = "13-server")]
     TrixieServer,
+    /// Debian 13 with systemd, three network managers, firewalls and etcd. It boots only in Linux namespaces.
+    #[value(name = "13-booted")]
+    TrixieBooted,
     /// Debian unstable, for its Docker 28. It has no kernel, so it runs only in Linux namespaces.
     #[value(name = "sid")]
     Sid,
@@ -60,6 +64,7 @@ impl Release {
             Release::Bookworm => format!("{RUNTIMES},podman,crun,libelf1"),
             Release::Trixie | Release::Sid => format!("{RUNTIMES},{NEWER_RUNTIMES}"),
             Release::TrixieServer => format!("{RUNTIMES},{NEWER_RUNTIMES},{SERVER}"),
+            Release::TrixieBooted => format!("{RUNTIMES},{NEWER_RUNTIMES},{BOOTED}"),
         }
     }
 
@@ -75,7 +80,7 @@ impl Release {
         match self {
             Release::Bullseye => "bullseye",
             Release::Bookworm => "bookworm",
-            Release::Trixie | Release::TrixieServer => "trixie",
+            Release::Trixie | Release::TrixieServer | Release::TrixieBooted => "trixie",
             Release::Sid => "sid",
         }
     }
@@ -88,6 +93,7 @@ impl fmt::Display for Release {
             Release::Bookworm => "12",
             Release::Trixie => "13",
             Release::TrixieServer => "13-server",
+            Release::TrixieBooted => "13-booted",
             Release::Sid => "sid",
         })
     }

@@ -1,4 +1,4 @@
-//! Separate cgroups for a test machine, one in each cgroup v1 hierarchy.
+//! Separate cgroups for a test machine.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,10 +23,20 @@ impl Groups {
     /// # Errors
     /// Fails if a cgroup cannot be created. Needs root.
     pub(crate) fn make() -> Result<Groups> {
+        Groups::make_in(hierarchies("cgroup")?)
+    }
+
+    /// Creates one cgroup in the v2 hierarchy, for systemd.
+    pub(crate) fn make_unified() -> Result<Groups> {
+        let unified = hierarchies("cgroup2")?.into_iter().next().context("cgroup v2 is not mounted")?;
+        Groups::make_in(vec![unified])
+    }
+
+    fn make_in(hierarchies: Vec<PathBuf>) -> Result<Groups> {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let name = format!("{PREFIX}{}-{}", process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
         let mut groups = Groups::default();
-        for hierarchy in hierarchies()? {
+        for hierarchy in hierarchies {
             remove_abandoned(&hierarchy);
             let group = hierarchy.join(&name);
             fs::create_dir(&group).with_context(|| format!("cannot create {}", group.display()))?;
@@ -58,12 +68,14 @@ impl Drop for Groups {
     }
 }
 
-/// Returns the mount points of the cgroup v1 hierarchies (proc_mounts(5)).
-fn hierarchies() -> Result<Vec<PathBuf>> {
+/// Returns the mount points of the cgroup hierarchies with this file system type (proc_mounts(5)).
+fn hierarchies(wanted: &str) -> Result<Vec<PathBuf>> {
     let mounts = fs::read_to_string("/proc/self/mounts").context("cannot read /proc/self/mounts")?;
     let mut found = Vec::new();
     for line in mounts.lines() {
-        if let [_, place, "cgroup", ..] = line.split(' ').collect::<Vec<_>>().as_slice() {
+        if let [_, place, kind, ..] = line.split(' ').collect::<Vec<_>>().as_slice()
+            && *kind == wanted
+        {
             found.push(PathBuf::from(place));
         }
     }

@@ -15,6 +15,7 @@ use crate::groups::Groups;
 use crate::package::quiet;
 
 const START: &str = include_str!("../machine/start.sh");
+const BOOT: &str = include_str!("../machine/boot.sh");
 /// A script that joins the machine's cgroups before the machine starts, so that they become the root of its cgroup namespace.
 const ENTER: &str = "for group in $CONTROL_GROUPS; do echo $$ >\"$group/cgroup.procs\"; done; exec \"$@\"";
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -26,7 +27,7 @@ pub struct Machine {
     unshare: Child,
     /// The host PID of the machine's init process.
     first: u32,
-    _place: TempDir,
+    _place: Option<TempDir>,
     _groups: Groups,
 }
 
@@ -51,14 +52,46 @@ impl Machine {
         Ok(machine)
     }
 
+    /// Prepares a machine of a site that boots with systemd once [`Machine::power_on`] is called. Its writes stay in the
+    /// folder `disk`, and dropping it is a power cut.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Machine::start`].
+    pub fn with_systemd(cache: &Cache, name: &str, disk: &Path, site: &Path) -> Result<Machine> {
+        Machine::spawn(
+            BOOT,
+            [&cache.tree(Release::TrixieBooted), disk, Path::new(name), site],
+            Groups::make_unified()?,
+        )
+    }
+
+    /// Starts systemd.
+    ///
+    /// # Errors
+    /// Fails if the machine has ended.
+    pub fn power_on(&self) -> Result<()> {
+        Ok(fs::write(self.path("/run/power"), "")?)
+    }
+
+    /// Returns the path of the machine's network namespace.
+    pub fn netns(&self) -> PathBuf {
+        PathBuf::from(format!("/proc/{}/ns/net", self.first))
+    }
+
     fn begin(cache: &Cache, release: Release, name: &str, site: &Path, groups: Groups) -> Result<Machine> {
         let place = tempfile::tempdir()?;
+        let mut machine =
+            Machine::spawn(START, [&cache.tree(release), place.path(), Path::new(name), site], groups)?;
+        machine._place = Some(place);
+        Ok(machine)
+    }
+
+    fn spawn(script: &str, arguments: [&Path; 4], groups: Groups) -> Result<Machine> {
         let mut command = Command::new("setpriv");
         // The machine is killed when this process exits for any reason.
         command.args(["--pdeathsig", "KILL", "--", "sh", "-euc", ENTER, "sh"]);
         command.args(["unshare", "--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"]);
-        command.args(["--fork", "--kill-child", "--", "sh", "-c", START, "sh"]);
-        command.arg(cache.tree(release)).arg(place.path()).arg(name).arg(site);
+        command.args(["--fork", "--kill-child", "--", "sh", "-c", script, "sh"]).args(arguments);
         command.env("CONTROL_GROUPS", groups.words());
         let mut unshare =
             command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("cannot start setpriv")?;
@@ -71,7 +104,7 @@ impl Machine {
         let id = unshare.id();
         let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children"))?;
         let first = children.trim().parse().context("no first process")?;
-        Ok(Machine { unshare, first, _place: place, _groups: groups })
+        Ok(Machine { unshare, first, _place: None, _groups: groups })
     }
 
     /// Connects two machines with a veth pair. Both ends are named `eth0`, are up, and have no address yet.

@@ -110,6 +110,8 @@ const ROWS: &[Row] = &[
         .of("manual", "reverse_proxy")
         .with("TARTAN_ALL_CUTS", "1")
         .needs(kernels::run),
+    row("booted", "hosts that boot with systemd: a power cut with a late etcd, and the steps for firewalld and ufw")
+        .of(SOAK, "booted::"),
     row("hails", "100 bursts of 12 random faults on a node, routed and bridged: everything is repaired")
         .of("drills", "bursts_of_random_damage")
         .with("TARTAN_HAILS", "100"),

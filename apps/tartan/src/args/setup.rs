@@ -74,6 +74,9 @@ pub(crate) struct Join {
     /// The CA certificate for etcd, as `tartan join` prints it
     #[arg(long, value_name = "TEXT", requires = "store")]
     pub(crate) etcd_ca_text: Option<String>,
+    /// Open firewalld or ufw for Tartan without asking
+    #[arg(long, short, requires = "store")]
+    pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) places: SetupPaths,
 }

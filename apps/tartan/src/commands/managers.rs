@@ -28,7 +28,7 @@ const MANAGERS: [Manager; 3] = [
             "etc/NetworkManager/conf.d",
         ],
         excludes: unmanaged_devices,
-        remedy: "put `unmanaged-devices+=interface-name:tartan*;interface-name:tart6*;interface-name:tt*;interface-name:td*` \
+        remedy: "put `unmanaged-devices+=interface-name:tartan*;interface-name:tart6*;interface-name:tt????????????;interface-name:td?????????????` \
                  below [keyfile] into /etc/NetworkManager/conf.d/tartan.conf",
     },
     Manager {
@@ -36,7 +36,7 @@ const MANAGERS: [Manager; 3] = [
         running: &["run/systemd/netif/state"],
         settings: &["usr/lib/systemd/network", "run/systemd/network", "etc/systemd/network"],
         excludes: |line| (line.starts_with("Name") && line.contains("tartan")).then_some(true),
-        remedy: "put `Name=tartan* tart6* tt* td*` below [Match] and `Unmanaged=yes` below [Link] into \
+        remedy: "put `Name=tartan* tart6* tt???????????? td?????????????` below [Match] and `Unmanaged=yes` below [Link] into \
                  /etc/systemd/network/05-tartan.network",
     },
     Manager {
@@ -47,7 +47,7 @@ const MANAGERS: [Manager; 3] = [
             let is_denied = line.starts_with("denyinterfaces") && line.contains("tartan");
             (is_denied || line.starts_with("allowinterfaces")).then_some(true)
         },
-        remedy: "put `denyinterfaces tartan* tart6* tt* td*` into /etc/dhcpcd.conf",
+        remedy: "put `denyinterfaces tartan* tart6* tt???????????? td?????????????` into /etc/dhcpcd.conf",
     },
 ];
 
@@ -169,10 +169,10 @@ mod tests {
         write("etc/dhcpcd.conf", "# denyinterfaces tartan*\nhostname\n");
         let named = warnings(root.path());
         assert!(named.len() == 2 && named[0].starts_with("systemd-networkd runs"), "{named:?}");
-        write("etc/dhcpcd.conf", "denyinterfaces tartan* tart6* tt* td*\n");
+        write("etc/dhcpcd.conf", "denyinterfaces tartan* tart6* tt???????????? td?????????????\n");
         write(
             "etc/systemd/network/05-tartan.network",
-            "[Match]\nName=tartan* tart6* tt* td*\n[Link]\nUnmanaged=yes\n",
+            "[Match]\nName=tartan* tart6* tt???????????? td?????????????\n[Link]\nUnmanaged=yes\n",
         );
         assert_eq!(warnings(root.path()), [] as [String; 0]);
     }

@@ -4,6 +4,7 @@
 mod config;
 pub(crate) mod docker;
 pub(crate) mod firewall;
+mod firewall_manager;
 mod interrupt;
 mod mesh_join;
 pub(crate) mod network;
@@ -39,6 +40,7 @@ use crate::output::{Output, json, print, print_text, say};
 use config::AgentConfig;
 use docker::DaemonConfig;
 use firewall::{Ports, Senders};
+use firewall_manager::{FirewallManager, Needs};
 use interrupt::Interrupts;
 
 /// How long to wait for an agent to restart and connect to its store.
@@ -71,6 +73,27 @@ struct SetupReport {
     notes: Vec<String>,
     /// Commands that the user may want to run next.
     next: Vec<String>,
+}
+
+/// What setup may change on this machine if the user consents.
+struct Host {
+    prompt: Prompt,
+    firewall: Option<FirewallManager>,
+}
+
+impl Host {
+    fn find(shared: &Shared, yes: bool) -> Host {
+        let prompt = Prompt::new(yes);
+        Host {
+            prompt,
+            firewall: FirewallManager::find(Path::new("/"), prompt).filter(|_| shared.lab.is_none()),
+        }
+    }
+
+    /// Returns a warning if the firewall stays closed.
+    fn open_firewall(&mut self, needs: &Needs) -> Result<Option<String>> {
+        self.firewall.as_mut().map_or(Ok(None), |firewall| firewall.open(needs))
+    }
 }
 
 /// Runs `tartan init`: selects the store, creates the network if there is none, and configures the container runtimes.
@@ -118,7 +141,7 @@ pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
         Err(error) if is_unsettled(&error) => done.warnings.push(format!("{error:#}")),
         answer => answer?,
     }
-    finish(shared, &agent, &args.places, done)
+    finish(shared, &agent, &args.places, Host::find(shared, args.yes), done)
 }
 
 fn is_unsettled(error: &anyhow::Error) -> bool {
@@ -151,13 +174,23 @@ pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
         };
     };
     let agent = Agent::Socket(shared.socket()?);
+    let mut host = Host::find(shared, args.yes);
     if let Some(machines) = mesh_join::machines(&store) {
         mesh_join::require_password(&config.password_file()?)?;
-        join_mesh(&agent, &config, machines, args.leave_mine, &mut done)?;
+        // Members must be able to connect to this node before it can read the mesh's state.
+        let uplink = agent.ask::<Status>(&Request::Status)?.uplink.map(|it| it.interface.to_string());
+        let nodes = Some(Ports { has_esp: true, ..Ports::of_nodes(None, true) });
+        let closed = host.open_firewall(&Needs { nodes, uplink, ..Needs::default() })?;
+        let joined =
+            join_mesh(&agent, &config, machines, args.leave_mine, &mut done).and_then(|()| names(&agent));
+        if let Some(closed) = closed.filter(|_| joined.is_err()) {
+            say(format_args!("warning: {closed}"));
+        }
+        joined?;
         if shared.lab.is_none() {
             uplink::follow_contacts(shared, &args.places, machines, &mut done)?;
         }
-        return finish_join(shared, &agent, &args.places, done);
+        return finish_join(shared, &agent, &args.places, host, done);
     }
     if args.leave_mine {
         let usage = format!(
@@ -173,16 +206,22 @@ pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
     keys.extend(authority.as_deref().map(|path| ("etcd_ca", path)));
     let status: Status = agent.ask(&Request::Status)?;
     use_store(&agent, &status, &config, &keys, &mut done, || Ok(()))?;
-    finish_join(shared, &agent, &args.places, done)
+    finish_join(shared, &agent, &args.places, host, done)
 }
 
-fn finish_join(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: SetupReport) -> Result<()> {
+fn finish_join(
+    shared: &Shared,
+    agent: &Agent,
+    places: &SetupPaths,
+    host: Host,
+    mut done: SetupReport,
+) -> Result<()> {
     done.networks = names(agent)?;
     if done.networks.is_empty() {
         done.warnings
             .push("the cluster has no network yet: create one with `tartan init` on any machine".into());
     }
-    finish(shared, agent, places, done)
+    finish(shared, agent, places, host, done)
 }
 
 /// Joins the mesh that `machines` belong to, and waits until the agent has synchronized its state with the mesh.
@@ -319,10 +358,18 @@ fn cause(conditions: &[ConditionRow]) -> String {
     )
 }
 
-/// Returns the ports that the nodes of the first network need to reach each other.
-fn ports_to_open(agent: &Agent, is_mesh: bool) -> Result<Ports> {
-    let network = cluster_networks(agent)?.iter().find_map(|network| network.resolve().ok());
-    Ok(Ports::of_nodes(network.as_ref(), is_mesh))
+/// Returns the traffic that the machine's firewall must accept. The ports are those of the first network.
+fn needs(agent: &Agent) -> Result<Needs> {
+    let status: Status = agent.ask(&Request::Status)?;
+    let networks =
+        Vec::from_iter(cluster_networks(agent)?.iter().filter_map(|network| network.resolve().ok()));
+    let has_peers = status.store.kind != "sqlite";
+    Ok(Needs {
+        nodes: has_peers.then(|| Ports::of_nodes(networks.first(), status.store.kind == GOSSIP)),
+        uplink: status.uplink.map(|it| it.interface.to_string()),
+        pools: networks.iter().flat_map(|network| network.ranges()).collect(),
+        name_servers: status.name_servers,
+    })
 }
 
 fn cluster_networks(agent: &Agent) -> Result<Vec<ClusterNetwork>> {
@@ -407,7 +454,13 @@ fn pools(ranges: &[Cidr], preset: Preset) -> Result<Option<Vec<Pool>>> {
 }
 
 /// Configures the container runtimes for the network, and prints the result with warnings and next steps.
-fn finish(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: SetupReport) -> Result<()> {
+fn finish(
+    shared: &Shared,
+    agent: &Agent,
+    places: &SetupPaths,
+    mut host: Host,
+    mut done: SetupReport,
+) -> Result<()> {
     done.written.dedup();
     let runtime = runtime::Runtime::find(shared, places)?;
     let (network, socket) = (done.networks.first().cloned(), shared.socket()?);
@@ -415,6 +468,8 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: SetupRe
         done.written.extend(runtime.describe(network, &socket)?);
         done.warnings.extend(runtime.others());
     }
+    let needs = needs(agent)?;
+    done.warnings.extend(host.open_firewall(&needs)?);
     let status: Status = agent.ask(&Request::Status)?;
     done.warnings.extend(status.reasons.into_iter().chain(status.warnings));
     let has_fast_path =
@@ -425,13 +480,11 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPaths, mut done: SetupRe
     if shared.lab.is_none() {
         let machine = Path::new("/");
         done.warnings.extend(managers::warnings(machine));
-        // With SQLite there is only one machine, so no firewall ports need to be open for other nodes.
-        if status.store.kind != "sqlite" {
-            let ports = ports_to_open(agent, status.store.kind == GOSSIP)?;
-            done.warnings.extend(firewall::warnings(machine, &ports));
+        if let (None, Some(ports)) = (&host.firewall, &needs.nodes) {
+            done.warnings.extend(firewall::warnings(ports));
         }
         if let Some(network) = &network {
-            configure_engines(machine, network, &socket, &status.name_servers, &mut done)?;
+            configure_engines(machine, network, &socket, &needs, &host, &mut done)?;
         }
         // The agent reported Docker's DNS setting before this command wrote it.
         if done.written.iter().any(|path| path.ends_with("daemon.json")) {
@@ -471,9 +524,11 @@ fn configure_engines(
     root: &Path,
     network: &str,
     socket: &Path,
-    name_servers: &[IpAddr],
+    needs: &Needs,
+    host: &Host,
     done: &mut SetupReport,
 ) -> Result<()> {
+    let name_servers = &needs.name_servers;
     let [docker, podman] = ["dockerd", "podman"].map(|name| runtime::program(root, name).is_some());
     if docker {
         done.next.push("docker run --network tartan --rm busybox ip address".into());
@@ -481,7 +536,7 @@ fn configure_engines(
     if podman {
         done.written.extend(podman::describe(root, network, socket)?);
         done.warnings.extend(podman::warning(root));
-        if podman::enable_socket(root)? {
+        if podman::enable_socket(root, host.prompt)? {
             done.notes.push(podman::SOCKET_ENABLED.into());
         }
         done.next.push("podman run --network tartan --rm busybox ip address".into());
@@ -494,9 +549,10 @@ fn configure_engines(
     let numbers = vec![("udp", 53), ("tcp", 53)];
     let ports =
         Ports { senders: Senders::Containers(name_servers.to_vec()), what: "DNS", numbers, has_esp: false };
-    let closed = firewall::warnings(root, &ports);
+    let closed = if host.firewall.is_none() { firewall::warnings(&ports) } else { Vec::new() };
+    let is_closed = !closed.is_empty() || host.firewall.as_ref().is_some_and(|it| !it.allows_dns(needs));
     if let Some(server) = of_docker
-        && let Err(error) = configure_docker_dns(root, socket, *server, !closed.is_empty(), done)
+        && let Err(error) = configure_docker_dns(root, socket, *server, is_closed, done)
     {
         done.warnings.push(format!("cannot configure Docker to use the DNS server {server}: {error:#}"));
     }
@@ -523,7 +579,8 @@ fn configure_docker_dns(
     if docker::has_flag(root) {
         done.warnings.push(format!("Docker's name servers are set by --dns: put {server} first; {names}"));
     } else if is_closed {
-        done.warnings.push(format!("open port 53 for containers, then put {dns} into {path}; {names}"));
+        done.warnings
+            .push(format!("open the firewall, then repeat this command, or put {dns} into {path}; {names}"));
     } else {
         config.write()?;
         done.written.push(config.path().to_owned());
@@ -537,8 +594,6 @@ fn configure_docker_dns(
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
 
     #[test]
@@ -549,26 +604,5 @@ mod tests {
         assert_eq!(cause(&all), "of NoPassword");
         assert_eq!(cause(&all[..2]), "of NotSynced");
         assert!(!cause(&[condition("PeerUnreachable")]).contains("PeerUnreachable"));
-    }
-
-    #[test]
-    fn firewall_that_blocks_dns_causes_a_warning_for_both_families() {
-        let root = tempfile::tempdir().unwrap();
-        for (file, text) in [("usr/bin/podman", ""), ("etc/ufw/ufw.conf", "ENABLED=yes\n")] {
-            let path = root.path().join(file);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
-        }
-        let warnings = |servers: &[&str]| {
-            let servers: Vec<IpAddr> = servers.iter().map(|server| server.parse().unwrap()).collect();
-            let mut done = SetupReport::default();
-            configure_engines(root.path(), "default", Path::new("/s"), &servers, &mut done).unwrap();
-            done.warnings.concat()
-        };
-        for server in ["169.254.1.53", "fd74::53"] {
-            let allow = format!("ufw allow to {server} port 53 proto");
-            assert!(warnings(&[server]).ends_with(&format!(": {allow} udp && {allow} tcp")), "{server}");
-        }
-        assert_eq!(warnings(&[]), "");
     }
 }

@@ -216,7 +216,11 @@ impl SocketApi {
     fn require_sync(&self) -> Result<(), Failure> {
         let is_reading = |view: &View<'_>| {
             let is_in_sync = view.state.world().local.in_sync();
-            Ok(!is_in_sync && view.cluster.obstacle(is_in_sync).is_none())
+            let obstacle = view.cluster.obstacle(is_in_sync);
+            if let Some(error) = obstacle.filter(|_| view.cluster.is_from_copy()) {
+                return Err(failure(FailureCode::Store, format!("the store: {error}")));
+            }
+            Ok((!is_in_sync || view.cluster.is_from_copy()) && obstacle.is_none())
         };
         let until = Instant::now() + SYNC_TIMEOUT;
         while self.answer(Needs::NOTHING, is_reading)? {

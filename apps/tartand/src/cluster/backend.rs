@@ -48,6 +48,9 @@ pub enum ClusterEvent {
     RuntimeError(Option<String>),
     /// The initial sync is complete: any object that has not been reported does not exist.
     Synced,
+    /// The following entries come from the node's copy of the store, which was saved at this time in milliseconds since
+    /// 1970. `None` once the store's own entries have replaced them.
+    FromCopy(Option<u64>),
     /// The complete list of objects that cannot be parsed, as one error message each.
     Unreadable(Vec<String>),
     /// The store is reachable again.

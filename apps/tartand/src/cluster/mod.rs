@@ -13,8 +13,10 @@ pub mod kube;
 pub mod kv;
 mod leave;
 mod monitor;
+mod offline;
 mod policy_queue;
 mod published;
+pub(crate) mod saved;
 mod separate;
 mod servers;
 mod start;
@@ -23,8 +25,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tartan_decide::{Decision, Loan, Scope, Update};
+use tartan_decide::{Decision, Loan, PreviousAddresses, Scope, Update};
 use tartan_model::{AttachmentKey, Family, HealthSummary, NetworkName, Node};
+use tracing::info;
 
 pub(crate) use admission::Admission;
 pub use admission::{Proposal, Refusal, Revision, Verdict};
@@ -35,10 +38,12 @@ pub use backend::{
 };
 pub use edits::{Edit, IsRemembered};
 pub use leave::LeaveRequest;
+pub(crate) use offline::last_world;
+pub use saved::{Owner, SavedCopy};
 pub use start::start;
 
 use crate::installation::Installation;
-use crate::state::{NodeState, unix_millis};
+use crate::state::{NodeState, time_of_millis, unix_millis};
 use barrier::Barriers;
 use health::OwnHealth;
 use leave::LeaveProcess;
@@ -66,6 +71,11 @@ pub enum Exit {
 pub struct ClusterSync {
     backend: Arc<dyn ClusterBackend>,
     connection: Result<(), String>,
+    pub(crate) copy: SavedCopy,
+    /// The time at which the copy was saved, while the agent runs from it.
+    from_copy: Option<u64>,
+    /// True if another node took this node's place while the agent ran from the copy, until the pods are disconnected.
+    is_replaced: bool,
     unreadable: Vec<String>,
     incomplete_changes: Vec<String>,
     policy_queue: PolicyQueue,
@@ -96,6 +106,9 @@ impl ClusterSync {
         ClusterSync {
             backend,
             connection: Err("not connected yet".into()),
+            copy: SavedCopy::default(),
+            from_copy: None,
+            is_replaced: false,
             unreadable: Vec::new(),
             incomplete_changes: Vec::new(),
             policy_queue: PolicyQueue::new(unix_millis()),
@@ -151,7 +164,11 @@ impl ClusterSync {
                 let since = self.runtime_error.as_ref().map_or(now, |(_, since)| *since);
                 self.runtime_error = error.map(|error| (error, since));
             }
+            ClusterEvent::FromCopy(saved_ms) => self.note_source(saved_ms, state),
             ClusterEvent::Synced => {
+                if !state.world().local.in_sync() {
+                    self.keep_previous_addresses(state);
+                }
                 self.review(state);
                 state.apply(Update::InSync);
                 // Changes that may cause an outage can be checked only after the initial sync.
@@ -183,7 +200,13 @@ impl ClusterSync {
                 self.health.is_refused = is_refused;
                 self.republish_node();
             }
-            ClusterEvent::NameLost(reason) => self.exit = Some(Exit::NameLost(reason)),
+            ClusterEvent::NameLost(reason) => {
+                if self.from_copy.is_some() {
+                    self.is_replaced = true;
+                    self.copy.discard();
+                }
+                self.exit = Some(Exit::NameLost(reason));
+            }
             ClusterEvent::MeshChanged => self.exit = Some(Exit::MeshChanged),
             ClusterEvent::Barrier(barrier) => self.barriers.add(barrier, now),
             ClusterEvent::Notes(notes) => self.notes = notes,
@@ -204,6 +227,45 @@ impl ClusterSync {
             }
             ClusterEvent::Left(outcome) => self.note_left(outcome, state),
         }
+    }
+
+    fn note_source(&mut self, saved_ms: Option<u64>, state: &mut NodeState) {
+        let was_from_copy = std::mem::replace(&mut self.from_copy, saved_ms).is_some();
+        if let Some(saved_ms) = saved_ms {
+            info!(
+                "starting from this node's copy of the store, which was saved at {}",
+                time_of_millis(saved_ms)
+            );
+        } else if was_from_copy {
+            let mut previous = state.world().ipam.previous().clone();
+            let in_use =
+                BTreeSet::from_iter(state.world().workloads.in_service().flat_map(|it| &it.addresses));
+            previous.interfaces.retain(|_, it| it.addresses.iter().all(|address| !in_use.contains(address)));
+            state.apply(Update::PreviousAddresses(PreviousAddresses { are_reserved: false, ..previous }));
+        }
+    }
+
+    /// Keeps the addresses that the previous agent has published for their pods, after a boot or while the store is down.
+    fn keep_previous_addresses(&self, state: &mut NodeState) {
+        let are_reserved = self.from_copy.is_some();
+        if are_reserved || state.journal().was_rebooted() {
+            let published =
+                self.endpoints.iter().filter_map(|(key, it)| Some((key.clone(), it.observed()?.clone())));
+            state.apply(Update::PreviousAddresses(PreviousAddresses {
+                interfaces: published.collect(),
+                are_reserved,
+            }));
+        }
+    }
+
+    /// Returns true while the agent runs from the node's copy of the store.
+    pub(crate) fn is_from_copy(&self) -> bool {
+        self.from_copy.is_some()
+    }
+
+    /// Returns true, once, if the pods' addresses turn out to belong to another node.
+    pub(crate) fn take_replaced(&mut self) -> bool {
+        std::mem::take(&mut self.is_replaced)
     }
 
     /// Applies the queued policies, and rechecks network changes that await confirmation, if either is due.
@@ -385,6 +447,9 @@ impl ClusterSync {
 
     /// Takes the reason why the agent must exit, if there is one.
     pub(crate) fn exit_reason(&mut self) -> Option<Exit> {
+        if self.exit == Some(Exit::Left) {
+            self.copy.discard();
+        }
         self.exit.take()
     }
 

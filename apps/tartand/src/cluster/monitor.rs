@@ -8,8 +8,9 @@ use tartan_decide::{World, query};
 use tartan_model::{Code, Severity};
 use tartan_objects::network::Settings;
 
-use crate::cluster::{Admission, ClusterSync, FeedStatus, MeshCounters, MeshDrops, Refusal};
+use crate::cluster::{Admission, ClusterNote, ClusterSync, FeedStatus, MeshCounters, MeshDrops, Refusal};
 use crate::monitor::{Conditions, Context, Monitored, Report, Samples};
+use crate::state::{time_of_millis, unix_millis};
 
 /// Maximum time until the kubelet reports that its runtime has found a new network configuration.
 const RUNTIME_DELAY: Duration = Duration::from_secs(20);
@@ -19,7 +20,10 @@ const NETWORK: &str = "default";
 impl Monitored for ClusterSync {
     fn conditions(&self, cx: &Context<'_>, out: &mut Conditions) {
         store_conditions(self, cx, out);
-        self.notes.iter().for_each(|note| out.add(note.code, &note.message));
+        // Without an uplink, no member can answer, and advice about the members would mislead.
+        let is_relevant =
+            |note: &&ClusterNote| note.code != Code::JoinWaits || cx.world.local.uplink().is_some();
+        self.notes.iter().filter(is_relevant).for_each(|note| out.add(note.code, &note.message));
         out.add_each(Code::StoreLostEntries, self.remembered().map(|(message, _)| message));
         if out.includes(Severity::Unhealthy) {
             out.extend(runtime_without_network(self, cx));
@@ -109,6 +113,20 @@ fn store_conditions(cluster: &ClusterSync, cx: &Context<'_>, out: &mut Condition
             is_applied: is_mesh,
             ..Report::new(Code::StoreUnavailable, format!("the store: {error}"))
         });
+    }
+    if let Some(saved_ms) = cluster.from_copy {
+        let age =
+            humantime::format_duration(Duration::from_secs(unix_millis().saturating_sub(saved_ms) / 1000));
+        let message = format!(
+            "this node runs from its copy of the store, saved at {} ({age} ago), and misses all later changes",
+            time_of_millis(saved_ms)
+        );
+        out.add(Code::RunsFromCopy, message);
+    }
+    if let Some(error) = cluster.copy.failure() {
+        let message =
+            format!("after a boot, this node would start from an outdated copy of the store: {error}");
+        out.add(Code::StoreCopyNotSaved, message);
     }
     let (fix_object, create_network) = match cx.is_in_kubernetes {
         true => (

@@ -6,7 +6,7 @@ use anyhow::Context;
 
 use crate::cluster::gossip::GossipCluster;
 use crate::cluster::kv::{KvCluster, Stores};
-use crate::cluster::{ClusterBackend, EventSink, servers};
+use crate::cluster::{ClusterBackend, EventSink, SavedCopy, servers};
 use crate::config::{Config, StoreUrl};
 use crate::metrics::Metrics;
 use crate::node::Identity;
@@ -19,6 +19,7 @@ pub fn start(
     identity: &Identity,
     config: &Config,
     metrics: &Arc<Metrics>,
+    copy: SavedCopy,
     events: EventSink,
 ) -> anyhow::Result<Arc<dyn ClusterBackend>> {
     let has_credentials = config.etcd.etcd_cert.is_some() || config.etcd.etcd_user.is_some();
@@ -26,7 +27,7 @@ pub fn start(
         events.put(super::ClusterEvent::Update(tartan_decide::Update::StoreIsOpen));
     }
     let (events, observed) = servers::observe(events);
-    let backend = join(identity, config, metrics, events)?;
+    let backend = join(identity, config, metrics, copy, events)?;
     servers::follow(backend.servers(), observed).context("cannot start a thread")?;
     Ok(backend)
 }
@@ -35,6 +36,7 @@ fn join(
     identity: &Identity,
     config: &Config,
     metrics: &Arc<Metrics>,
+    copy: SavedCopy,
     events: EventSink,
 ) -> anyhow::Result<Arc<dyn ClusterBackend>> {
     let stores = match &config.store {
@@ -50,6 +52,7 @@ fn join(
                 identity,
                 &kubeconfig,
                 config.labels.clone(),
+                copy,
                 events,
             )?);
         }
@@ -62,5 +65,5 @@ fn join(
         StoreUrl::Gossip => return Ok(GossipCluster::start(identity, config, events)?),
     };
     let is_waited_for = |error: &anyhow::Error| config.store.is_transient(error);
-    Ok(KvCluster::start(identity, stores, config.take_over, is_waited_for, events)?)
+    Ok(KvCluster::start(identity, stores, config.take_over, is_waited_for, copy, events)?)
 }

@@ -36,6 +36,7 @@ use labels::NodeLabels;
 
 /// The configuration file that is read if `--config` is not given.
 const DEFAULT_FILE: &str = "/etc/tartan/tartand.toml";
+const STATE_DIR: &str = "/var/lib/tartan";
 /// Maximum size of the configuration file: 64 KiB.
 const MAX_FILE: u64 = 64 << 10;
 
@@ -53,7 +54,7 @@ struct Flags {
     /// exists]
     #[arg(long, env = "TARTAN_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The node's name, unique in the cluster [default: the host name in lower case]
+    /// The node's name, unique in the cluster [default: the host name in lower case, at the time when the node joined]
     #[arg(long, env = "TARTAN_NODE_NAME")]
     node_name: Option<NodeName>,
     /// Where the cluster's state is stored: `sqlite:///PATH`, `etcd://HOST[:PORT][,…][/PREFIX]`, `kubernetes` or `gossip`
@@ -168,6 +169,9 @@ struct Flags {
     /// Take over the node's name and address blocks from another node that still holds them
     #[arg(long)]
     take_over: bool,
+    /// Only check the configuration and the files that it names, and exit with 0 or 2
+    #[arg(long)]
+    validate: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -224,6 +228,8 @@ pub enum Guards {
 #[derive(Debug)]
 pub struct Config {
     pub node_name: NodeName,
+    /// True if no name is configured, so that `node_name` is the host name.
+    pub is_named_by_host: bool,
     /// The store that holds the cluster's state.
     pub store: StoreUrl,
     /// The TLS files and credentials for etcd.
@@ -277,6 +283,8 @@ pub struct Config {
     pub manifest: ManifestVariables,
     /// True if this node takes over its name and address blocks from another node that still holds them.
     pub take_over: bool,
+    /// True if the program only checks this configuration.
+    pub only_validates: bool,
 }
 
 /// Writes a line to standard error. Ignores failures, so that a closed pipe or a full disk cannot change the exit code.
@@ -341,11 +349,33 @@ impl Config {
         Config::merge(flags, file).map_err(LoadError::Invalid)
     }
 
+    /// Returns the state directory, even if other keys of the configuration file are invalid.
+    pub(crate) fn find_state_dir() -> PathBuf {
+        let file = std::env::var_os("TARTAN_CONFIG").unwrap_or_else(|| DEFAULT_FILE.into());
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        let in_line = |line: &str| toml::from_str::<File>(line).ok()?.state_dir;
+        let given = std::env::var_os("TARTAN_STATE_DIR").map(PathBuf::from);
+        given.or_else(|| text.lines().find_map(in_line)).unwrap_or_else(|| STATE_DIR.into())
+    }
+
+    /// Checks the certificates and the password that the agent needs to start.
+    pub(crate) fn check_files(&self) -> anyhow::Result<()> {
+        if let StoreUrl::Etcd(url) = &self.store {
+            tartan_store_etcd::Etcd::open(url.clone(), &self.etcd.files())?;
+        }
+        #[cfg(feature = "kubernetes")]
+        if let StoreUrl::Kubernetes(Some(file)) = &self.store {
+            tartan_store_kube::KubeClient::open(&tartan_store_kube::KubeConfig::File(file.clone()))?;
+        }
+        Ok(())
+    }
+
     pub fn socket(&self) -> PathBuf {
         self.run_dir.join("tartand.sock")
     }
 
     fn merge(flags: Flags, file: File) -> Result<Config, String> {
+        let is_named_by_host = flags.node_name.is_none() && file.node_name.is_none();
         let node_name = match flags.node_name.or(file.node_name) {
             Some(name) => name,
             None => host_name()?,
@@ -379,6 +409,7 @@ impl Config {
         let usual_uplink = node_ip.map_or(UplinkChoice::DefaultRoute, UplinkChoice::OfNode);
         Ok(Config {
             node_name,
+            is_named_by_host,
             store,
             etcd,
             peers: peers.into(),
@@ -388,7 +419,7 @@ impl Config {
             address,
             public_addresses: flags.public_address.or(file.public_address).map(|p| p.0).unwrap_or_default(),
             labels: flags.labels.or(file.labels).unwrap_or_default().texts(),
-            state_dir: flags.state_dir.or(file.state_dir).unwrap_or_else(|| "/var/lib/tartan".into()),
+            state_dir: flags.state_dir.or(file.state_dir).unwrap_or_else(|| STATE_DIR.into()),
             run_dir,
             bpf_dir: flags.bpf_dir.or(file.bpf_dir),
             sysctl_dir: flags.sysctl_dir.or(file.sysctl_dir).unwrap_or_else(|| sysctl::FOLDER.into()),
@@ -414,6 +445,7 @@ impl Config {
             containers,
             manifest: flags.manifest,
             take_over: flags.take_over,
+            only_validates: flags.validate,
         })
     }
 }

@@ -21,10 +21,11 @@ use std::time::{Duration, Instant};
 use tartan_api::cni::Add;
 use tartan_api::rpc::FailureCode;
 use tartan_dataplane::Row;
-use tartan_decide::{Choice, Decision, Description, Scope, Update, query};
+use tartan_decide::{Choice, Decision, Description, Phase, Scope, Update, query};
 use tartan_fault::{Point, reach};
 use tartan_kernel::netns::NetnsId;
 use tartan_model::{AttachmentKey, IfName, PodName};
+use tracing::info;
 
 pub(crate) use recreate::open_pod_netns;
 pub use request::PodRequest;
@@ -127,7 +128,8 @@ impl Pods {
             // CNI garbage collection does not affect an ADD from the same loop iteration: that ADD has not begun yet.
             PodRequest::Gc { list, valid, reply } => {
                 reach(Point::DelTaken);
-                self.detach(state.world().workloads.stale(&list, &valid), Some(reply), state, kernel);
+                let ended = ended_interfaces(state.world().workloads.stale(&list, &valid), state, kernel);
+                self.detach(ended, Some(reply), state, kernel);
             }
             PodRequest::Reserve { wanted, reply } => self.runtimes.reserve(wanted, reply, now),
             PodRequest::Publish { key, ports, reply } => self.runtimes.publish(key, ports, reply, state),
@@ -316,6 +318,26 @@ impl Pods {
             None => self.background_removals.extend(keys),
         }
     }
+}
+
+/// Selects the interfaces that garbage collection may remove: those whose link has vanished with the pod's namespace. A runtime's
+/// list is not reliable, because CRI-O lists no pod for a network that Multus calls.
+fn ended_interfaces(
+    mut unlisted: Vec<AttachmentKey>,
+    state: &NodeState,
+    kernel: &KernelSync<impl NodeKernel>,
+) -> Vec<AttachmentKey> {
+    unlisted.retain(|key| {
+        let Some(attached) = state.world().workloads.endpoint(key) else { return false };
+        let (endpoint, view) = (&attached.endpoint, kernel.view());
+        let has_vanished = state.is_in_service(key) && !view.is_stale() && !view.has_link(&endpoint.link);
+        let has_ended = has_vanished || attached.phase == Phase::Leaving;
+        if has_ended {
+            info!("garbage collection removes the interface of pod {}, which has ended", endpoint.pod);
+        }
+        has_ended
+    });
+    unlisted
 }
 
 /// Prefixes an error message with the name of the ADD's pod.

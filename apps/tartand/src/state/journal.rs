@@ -55,6 +55,8 @@ pub struct Journal {
     backup: Option<Backup>,
     /// The machine's boot ID (`boot_id` in random(4)), if known.
     boot: Option<String>,
+    /// True if the records are from an earlier boot.
+    was_rebooted: Cell<bool>,
     /// The number of transactions since the last checkpoint.
     written: Cell<u32>,
     /// Must be dropped after `store`; see [`Sqlite::disable_auto_checkpoint`].
@@ -100,6 +102,7 @@ impl Journal {
             store,
             backup: None,
             boot,
+            was_rebooted: Cell::new(false),
             written: Cell::new(0),
             log: Checkpointer::start(other)?,
             status: Ok(()),
@@ -185,6 +188,7 @@ impl Journal {
             self.read(ENDPOINTS, |entry| serde_json::from_slice(&entry.value).ok())?;
         // Network namespaces do not survive a reboot, and runtimes send no DEL for pods that a power failure ended.
         let was_rebooted = self.note_boot(&endpoints)?;
+        self.was_rebooted.set(was_rebooted);
         let ended = endpoints.iter().filter(|stored| was_rebooted && !netns_exists(&stored.endpoint)).count();
         if ended > 0 {
             info!("the machine was rebooted; the addresses of {ended} interfaces are free again");
@@ -202,6 +206,17 @@ impl Journal {
         }
         self.forget_old_releases()?;
         updates.extend(self.read(RELEASED, released)?);
+        updates.extend(self.read(EPOCH, epoch)?);
+        Ok(updates)
+    }
+
+    pub(crate) fn was_rebooted(&self) -> bool {
+        self.was_rebooted.get()
+    }
+
+    /// Returns the records that the host firewall depends on, and changes nothing.
+    pub(crate) fn uplink_and_epoch(&self) -> anyhow::Result<Vec<Update>> {
+        let mut updates: Vec<Update> = self.store.list(UPLINK)?.entries.iter().filter_map(uplink).collect();
         updates.extend(self.read(EPOCH, epoch)?);
         Ok(updates)
     }

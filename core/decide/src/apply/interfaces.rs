@@ -10,7 +10,7 @@ use tartan_objects::network::Network;
 use super::pods::update_claimants;
 use super::scopes::{address_scopes, has_other_network};
 use crate::containers::is_podman_primary;
-use crate::ipam::request;
+use crate::ipam::request::{self, Candidates};
 use crate::ipam::state::AllocationInputs;
 use crate::update::dirty;
 use crate::{Attach, Attached, Description, Effects, Phase, Record, Refused, Scope, World};
@@ -21,7 +21,15 @@ pub(super) fn add(world: &mut World, mut attach: Attach) -> Result<Effects, Refu
         return Err(Refused::Exists { key: attach.key });
     }
     let network = world.networks.ready(&attach.network, &world.local)?;
-    let candidates = request::candidates(world, network, &attach.address_request())?;
+    let mut candidates = request::candidates(world, network, &attach.address_request())?;
+    world.ipam.previous.check(&attach)?;
+    for address in world.ipam.previous.of(&attach, world.workloads.reports_own_pods()) {
+        if let Some(from @ Candidates::Pools(_)) = candidates.get_mut(&Family::of(*address))
+            && world.ipam.can_return(network, *address, from, &world.networks)
+        {
+            *from = Candidates::Address(*address);
+        }
+    }
     let families: Vec<Family> = candidates.keys().copied().collect();
     let is_primary = becomes_primary(world, &attach);
     if !is_primary {

@@ -14,7 +14,9 @@ use crate::ipam::request::Candidates;
 use crate::ipam::reserves_addresses;
 use crate::maps::{assign, put};
 use crate::segment::block_at;
-use crate::{AddressRequest, LocalNode, Networks, Peers, Record, Refused, Reservation, Workloads};
+use crate::{
+    AddressRequest, LocalNode, Networks, Peers, PreviousAddresses, Record, Refused, Reservation, Workloads,
+};
 
 /// A released or reserved address in one of this node's blocks, with its network and block.
 pub type AddressInBlock = (NetworkName, Cidr, IpAddr);
@@ -78,6 +80,7 @@ pub struct Allocations {
     lost_claims: BTreeMap<NetworkName, u32>,
     /// Address loans in routed BGP networks. The fields `lent` and `borrowed` apply only to a mesh's layer 2 segment.
     pub(crate) loans: Loans,
+    pub(crate) previous: PreviousAddresses,
 }
 
 /// Blocks and their owners.
@@ -100,6 +103,7 @@ impl Allocations {
             borrowed: BTreeSet::new(),
             lost_claims: BTreeMap::new(),
             loans: Loans::default(),
+            previous: PreviousAddresses::default(),
         }
     }
 
@@ -481,6 +485,7 @@ impl Allocations {
                 }
             }
         }
+        self.previous.note_assigned(&Vec::from_iter(given.iter().map(|(address, _)| *address)));
         for (address, block) in &given {
             self.in_cooldown.remove(&(network.name.clone(), *block, *address));
             self.borrowed.remove(&Loan::new(&network.name, *address));
@@ -526,8 +531,11 @@ impl Allocations {
         // Services may still send traffic to the address of a running pod that lost its interface, so it is used last.
         // So is the fixed address of a stopped container.
         let fixed = self.loans.own().fixed.iter().copied().map(Cidr::host);
-        let used_last = inputs.workloads.running_addresses().chain(fixed).collect();
-        for avoided in [used_last, Vec::new()] {
+        let previous = || self.previous.all().map(Cidr::host);
+        let used_last: Vec<Cidr> =
+            inputs.workloads.running_addresses().chain(fixed).chain(previous()).collect();
+        let reserved = previous().filter(|_| self.previous.are_reserved).collect();
+        for avoided in [used_last, reserved] {
             for block in &blocks {
                 let excluded = self.excluded(&network.name, block, inputs.networks);
                 let excluded = Cidr::aggregate(excluded.into_iter().chain(avoided.iter().copied()));
@@ -537,6 +545,27 @@ impl Allocations {
             }
         }
         Err(Refused::NoAddress { network: network.name.clone(), family, reason: None })
+    }
+
+    pub fn previous(&self) -> &PreviousAddresses {
+        &self.previous
+    }
+
+    /// Returns true if a pod can get its previous address back.
+    pub(crate) fn can_return(
+        &self,
+        network: &Network,
+        address: IpAddr,
+        from: &Candidates,
+        networks: &Networks,
+    ) -> bool {
+        let mut blocks = self.usable_blocks(network, Family::of(address)).into_iter();
+        let Some(block) = blocks.find(|block| block.contains(address) && from.include(block)) else {
+            return false;
+        };
+        let is_free = !self.is_assigned(&network.name, &block, address)
+            || self.in_cooldown.contains(&(network.name.clone(), block, address));
+        is_free && !self.excluded(&network.name, &block, networks).iter().any(|range| range.contains(address))
     }
 
     /// Assigns an explicitly requested address, which must be in an own block or borrowed.

@@ -117,6 +117,11 @@ impl PolicyState {
         &self.aliases
     }
 
+    /// Returns true if this node has a host endpoint.
+    pub fn has_host_firewall(&self) -> bool {
+        self.hosts.has_local()
+    }
+
     pub(crate) fn hosts(&self) -> &HostEndpoints {
         &self.hosts
     }

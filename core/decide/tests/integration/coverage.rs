@@ -36,8 +36,8 @@ classify! {
     exempt:
         // Only a starting agent applies these. `restart_from_journal_gives_same_decisions` derives them from records.
         LastUplink, Bridge, Epoch, RestoredRelease, RestoredEndpoint,
-        // No decision depends on it.
-        Lookups,
+        // No decision depends on them.
+        Lookups, PreviousAddresses,
         // The properties in `gateways` generate it.
         Gateways;
 }

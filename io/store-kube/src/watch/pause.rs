@@ -44,7 +44,7 @@ impl Pause {
         self.0.resumed.notify_one();
     }
 
-    pub(super) fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         !matches!(*self.0.state.lock(), State::Running)
     }
 

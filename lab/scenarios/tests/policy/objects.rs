@@ -223,7 +223,7 @@ fn labels_are_objects_and_are_deleted_with_the_pod() {
 }
 
 #[test]
-fn objects_lost_in_a_store_wipe_stay_in_force_until_deleted() {
+fn objects_lost_in_a_store_wipe_are_written_again() {
     let lab =
         Lab::up("t-policywipe", &["--nodes", "2", "--pods", "1", "--preset", "canal", "--store", "etcd"]);
     apply(&lab, ALL).ok();
@@ -236,26 +236,11 @@ fn objects_lost_in_a_store_wipe_stay_in_force_until_deleted() {
     wait_until("the nodes have republished their pods", TARGET_DELAY_AFTER_RESTART, || {
         lab.etcd_keys("endpoint/").len() == 2
     });
-    let reasons = |node: &str| lab.verb(node, &["status"]).stdout;
-    for node in ["n1", "n2"] {
-        wait_until(
-            "the status lists the objects that the store has lost",
-            TARGET_DELAY_AFTER_RESTART,
-            || reasons(node).contains("1 NetworkPolicy, 1 Namespace, 1 Pod, 1 ServiceAccount"),
-        );
-        assert_eq!((count(&lab, node, "policies"), count(&lab, node, "remote_endpoints")), (1, 1));
-    }
-    assert_eq!(lab.etcd_keys("policy/"), [""; 0]);
-    // Delete some objects, although they are no longer in the store, and apply the others again.
-    for (kind, name) in [("netpol", "shop/web"), ("sa", "robot")] {
-        assert_eq!(lab.verb("n2", &["delete", kind, name]).code, 0);
-        assert_eq!(lab.verb("n2", &["delete", "netpol", "shop/other"]).code, 1);
-    }
+    assert_eq!(lab.etcd_keys("policy/"), ["policy/shop/web"]);
+    lab.verb("n2", &["delete", "netpol", "shop/web"]).ok();
     wait_until("the policy is gone", TARGET_DELAY, || {
         ["n1", "n2"].iter().all(|node| count(&lab, node, "policies") == 0)
     });
-    let rest: Vec<&str> = ALL.split("---\n").skip(1).take(2).collect();
-    apply(&lab, &rest.join("---\n")).ok();
     lab.wait_until_healthy(&["n1", "n2"]);
     assert_eq!(count(&lab, "n1", "remote_endpoints"), 1);
     lab.assert_full(2, &[]);

@@ -8,6 +8,7 @@
     reason = "tests panic on failure"
 )]
 
+mod booted;
 mod habits;
 mod installed;
 mod mesh;

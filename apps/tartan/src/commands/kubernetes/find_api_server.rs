@@ -10,8 +10,9 @@ use tartan_api::api_servers::{OF_KUBELET, SAVED};
 
 use crate::output::say;
 
-/// File names of the kubelet's kubeconfig, in this order: kubeadm; k3s and RKE2; most other installers.
-const FILES: [&str; 3] = ["kubelet.conf", "kubelet.kubeconfig", "kubeconfig"];
+/// File names of the kubelet's kubeconfig, in this order: kubeadm; k3s and RKE2; Talos; MicroK8s; most other installers.
+const FILES: [&str; 5] =
+    ["kubelet.conf", "kubelet.kubeconfig", "kubeconfig-kubelet", "kubelet.config", "kubeconfig"];
 
 #[derive(Debug, Args)]
 pub(crate) struct FindApiServer {

@@ -43,7 +43,7 @@ Examples:
   # only in clusters where Calico was never installed
   tartan manifest --calico-crds | kubectl create -f -
 
---set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, arpRateLimit, installerTtlSeconds, secrets, admissionPolicy, loadBalancers, changeFeed, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, wireguardPort, resources and tolerations. Before Kubernetes 1.30, set admissionPolicy=false. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
+--set accepts the keys under `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, kubeletConfigDir, nodePortAddresses, externalIpRanges, arpRateLimit, log, guards, cipher, probes, installerTtlSeconds, secrets, admissionPolicy, loadBalancers, changeFeed, metrics, flowMetrics, flowFile, healthPort, metricsPort, sleevePort, wireguardPort, resources and tolerations. Before Kubernetes 1.30, set admissionPolicy=false. To replace kube-proxy, set network.services=true. Values are YAML, so a list is written in brackets. In a running cluster, only the network keys that you specify are changed.")]
 pub(crate) struct Manifest {
     /// The network's preset: flannel; canal, with routed pods; calico, with BGP routing; or weave,
     /// one encrypted Ethernet segment [default: flannel in a new cluster]
@@ -121,6 +121,17 @@ mod tests {
         assert_generated_file("deploy/tartan.yaml", &text);
         let own = text.split("kind: CustomResourceDefinition").next().unwrap();
         assert!(own.lines().count() < 700 && !text.contains("{{"), "{own}");
+    }
+
+    #[test]
+    fn further_agent_settings_become_environment_variables() {
+        let text = manifest_of(&["guards=nftables", "probes=false", "log=debug"]).unwrap();
+        for (name, value) in [("GUARDS", "nftables"), ("PROBES", "false"), ("LOG", "debug")] {
+            assert!(text.contains(&format!("TARTAN_{name}, value: \"{value}\"")), "{name}");
+        }
+        assert!(
+            !manifest_of(&[]).unwrap().contains("TARTAN_PROBES") && manifest_of(&["guards=nft"]).is_err()
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use anyhow::{Result, anyhow};
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use tartan_model::{Name, NetworkName, Port, UplinkChoice};
+use tartan_model::{Cipher, Name, NetworkName, Port, UplinkChoice};
 use tartan_objects::network::{ApiVersion, ClusterNetwork, Kind, Metadata, Spec};
 use tartan_objects::object::from_yaml;
 
@@ -57,6 +57,10 @@ struct Values {
     load_balancers: bool,
     arp_rate_limit: Option<i64>,
     installer_ttl_seconds: i32,
+    log: Option<LogLevel>,
+    guards: Option<Guards>,
+    cipher: Option<Cipher>,
+    probes: Option<bool>,
     resources: Resources,
     tolerations: Vec<Toleration>,
     network: Spec,
@@ -68,6 +72,23 @@ struct Values {
 enum PullSecret {
     Name(Name),
     Reference { name: Name },
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum LogLevel {
+    Error,
+    Warn,
+    Info,
+    Debug,
+    Trace,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Guards {
+    Bpf,
+    Nftables,
 }
 
 impl FromStr for Setting {

@@ -1,12 +1,10 @@
 //! Detects host firewalls that may drop packets from other nodes or from containers, and suggests commands that allow these
 //! packets.
 
-use std::fs;
 use std::net::IpAddr;
-use std::path::Path;
 
 use tartan_kernel::dropping_input_chains;
-use tartan_model::{Encryption, Family};
+use tartan_model::Encryption;
 use tartan_objects::network::{Network, Vxlan};
 
 /// Default port for gossip between mesh nodes.
@@ -76,11 +74,8 @@ impl Ports {
     }
 }
 
-/// Returns a warning for each firewall of this machine that drops packets to these ports unless a rule accepts them.
-pub(super) fn warnings(root: &Path, Ports { senders, what, numbers, has_esp }: &Ports) -> Vec<String> {
-    let reads = |path: &str, word: &str| {
-        fs::read_to_string(root.join(path)).is_ok_and(|text| text.lines().any(|line| line.trim() == word))
-    };
+/// Returns a warning for each nftables chain of this machine that drops packets to these ports unless a rule accepts them.
+pub(super) fn warnings(Ports { senders, what, numbers, has_esp }: &Ports) -> Vec<String> {
     let open = |name: &str, commands: &str| match senders {
         Senders::Nodes => {
             format!("{name} may drop packets from other nodes; allow {what} and probes: {commands}")
@@ -98,27 +93,6 @@ pub(super) fn warnings(root: &Path, Ports { senders, what, numbers, has_esp }: &
             .iter()
             .flat_map(|address| numbers.iter().map(move |(protocol, port)| (*address, protocol, port)))
     };
-    if reads("etc/ufw/ufw.conf", "ENABLED=yes") {
-        // ufw's default rules already allow ICMP echo requests.
-        let ports = targets().map(|(address, protocol, port)| match address {
-            Some(address) => format!("ufw allow to {address} port {port} proto {protocol}"),
-            None => format!("ufw allow {port}/{protocol}"),
-        });
-        let esp = has_esp.then(|| "ufw allow proto esp from any to any".to_owned());
-        return vec![open("ufw", &ports.chain(esp).collect::<Vec<_>>().join(" && "))];
-    }
-    if root.join("run/firewalld").exists() || root.join("run/firewalld.pid").exists() {
-        let ports = targets().map(|(address, protocol, port)| match address {
-            Some(address) => format!(
-                " --add-rich-rule='rule family={} destination address={address} port port={port} protocol={protocol} accept'",
-                Family::of(*address).lowercase()
-            ),
-            None => format!(" --add-port={port}/{protocol}"),
-        });
-        let esp = has_esp.then(|| " --add-protocol=esp".to_owned());
-        let ports: String = ports.chain(esp).collect();
-        return vec![open("firewalld", &format!("firewall-cmd --permanent{ports} && firewall-cmd --reload"))];
-    }
     let chains = dropping_input_chains().unwrap_or_default().into_iter();
     let commands = |chain: &str| {
         // `icmp` matches only IPv4 packets, even in an `inet` table, so IPv6 needs a separate `icmpv6` rule.
@@ -166,34 +140,5 @@ mod tests {
         let mesh = of_nodes(r#"{"preset": "weave"}"#, true);
         assert_eq!(mesh.numbers, [("udp", 8472), ("udp", 8473), ("udp", 8474), ("tcp", 8474)]);
         assert!(mesh.has_esp);
-
-        let encrypted = of_nodes(r#"{"encryption": "required", "vxlan": {"port": 4789}}"#, false);
-        let root = tempfile::tempdir().unwrap();
-        fs::create_dir_all(root.path().join("run/firewalld")).unwrap();
-        let commands = " --add-port=4789/udp --add-port=8473/udp --add-protocol=esp && firewall-cmd --reload";
-        assert!(warnings(root.path(), &encrypted)[0].ends_with(commands));
-        fs::create_dir_all(root.path().join("etc/ufw")).unwrap();
-        fs::write(root.path().join("etc/ufw/ufw.conf"), "ENABLED=yes\n").unwrap();
-        let commands = ": ufw allow 4789/udp && ufw allow 8473/udp && ufw allow proto esp from any to any";
-        assert!(warnings(root.path(), &encrypted)[0].ends_with(commands));
-    }
-
-    #[test]
-    fn active_firewalls_are_named_with_their_commands() {
-        let root = tempfile::tempdir().unwrap();
-        let folder = root.path().join("etc/ufw");
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(folder.join("ufw.conf"), "# x\nENABLED=yes\n").unwrap();
-        let vxlan = Ports::of_nodes(None, false);
-        let bgp = of_nodes(r#"{"preset": "calico"}"#, false);
-        assert!(warnings(root.path(), &vxlan)[0].ends_with(": ufw allow 8472/udp"));
-        assert!(warnings(root.path(), &bgp)[0].ends_with(": ufw allow 179/tcp && ufw allow 3784/udp"));
-        let senders = Senders::Containers(vec![[169, 254, 1, 53].into()]);
-        let dns = Ports { senders, what: "DNS", numbers: vec![("udp", 53)], has_esp: false };
-        assert!(warnings(root.path(), &dns)[0].ends_with(": ufw allow to 169.254.1.53 port 53 proto udp"));
-        fs::write(folder.join("ufw.conf"), "ENABLED=no\n").unwrap();
-        fs::create_dir_all(root.path().join("run/firewalld")).unwrap();
-        assert!(warnings(root.path(), &vxlan)[0].contains("--permanent --add-port=8472/udp && "));
-        assert!(warnings(root.path(), &bgp)[0].contains(" --add-port=179/tcp --add-port=3784/udp && "));
     }
 }

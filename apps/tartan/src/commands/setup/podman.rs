@@ -11,6 +11,7 @@ use toml::Table;
 
 use super::runtime;
 use crate::client::subprocess;
+use crate::input::prompt::Prompt;
 
 /// Directory of podman's network definitions, relative to the root.
 pub(crate) const NETWORKS: &str = "etc/containers/networks";
@@ -45,13 +46,16 @@ pub(super) const SOCKET_ENABLED: &str =
 /// Enables podman's API socket, unless it exists or systemd does not run. Returns true if it did.
 ///
 /// # Errors
-/// Fails if `systemctl` fails.
-pub(super) fn enable_socket(root: &Path) -> Result<bool> {
+/// Fails if the user declines, or if `systemctl` fails.
+pub(super) fn enable_socket(root: &Path, prompt: Prompt) -> Result<bool> {
     if root.join("run/podman/podman.sock").exists() || !root.join("run/systemd/system").exists() {
         return Ok(false);
     }
     let failure = "cannot enable podman.socket, so policies would miss the labels of podman's containers; repair it, and run \
                    this command again";
+    let question =
+        "Network policies need the labels of podman's containers, so podman.socket will be enabled.";
+    anyhow::ensure!(prompt.confirm(|| Some(question.into())).is_ok(), failure);
     let mut enable = Command::new("systemctl");
     subprocess::output(enable.args(["enable", "--now", "podman.socket"]), &[], "systemctl")
         .context(failure)?;

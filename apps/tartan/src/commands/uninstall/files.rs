@@ -26,7 +26,9 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// Maximum number of attempts to remove a directory that other processes are still writing to.
 const TRIES: usize = 10;
 /// Files in the agent's state directory, other than databases.
-const STATE: [&str; 34] = [
+const STATE: [&str; 36] = [
+    "name.json",
+    "name.json.new",
     "docker-networks.json",
     "docker-networks.json.new",
     "docker-resolvers",
@@ -62,8 +64,8 @@ const STATE: [&str; 34] = [
     "flows.json",
     "flows.json.new",
 ];
-/// The agent's databases: the records of its pods, and its copy of the mesh's state.
-const RECORDS: [&str; 2] = ["records.db", "mesh.db"];
+/// The agent's databases: the records of its pods, and its copies of a mesh's state and of a store.
+const RECORDS: [&str; 3] = ["records.db", "mesh.db", "store.db"];
 /// Files in the agent's run directory, other than sockets.
 const RUN: [&str; 14] = [
     "backup",

@@ -22,12 +22,12 @@ use zeroize::Zeroizing;
 use crate::cluster::gossip::admission::Secret;
 use crate::cluster::gossip::backlog::{Backlog, Entry};
 
-const DATABASE: &str = "mesh.db";
+pub(super) const DATABASE: &str = "mesh.db";
 const SECRET: &str = "mesh.key";
 const PROGRESS: &str = "mesh";
 const BACKLOG: &str = "unsaved";
 /// Database key of a [`SavedAdmission`]. The entry is needed only until the node has saved state in the new mesh.
-const ADMISSION: &str = "admission";
+pub(super) const ADMISSION: &str = "admission";
 
 pub(super) struct Files {
     database: Sqlite,

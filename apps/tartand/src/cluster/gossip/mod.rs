@@ -17,10 +17,13 @@ mod names;
 mod nat;
 mod notes;
 mod objects;
+mod offline;
 mod outage;
 mod thread;
 #[cfg(test)]
 mod together;
+
+pub(super) use offline::saved_records;
 
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};

@@ -13,6 +13,7 @@ mod degradations;
 mod load_balancer;
 mod members;
 mod migration;
+mod mirror;
 mod networks;
 mod nodes;
 mod notices;
@@ -46,7 +47,7 @@ use tracing::{error, warn};
 use crate::cluster::entry::not_found;
 use crate::cluster::{
     ClusterBackend, ClusterCommand, Degradations, Edit, EventSink, FeedStatus, IdentityTaken, IsRemembered,
-    KnownNodes, Members, NodeHealth, RemoveNodeError, Unconfirmed, Verdict,
+    KnownNodes, Members, NodeHealth, RemoveNodeError, SavedCopy, Unconfirmed, Verdict,
 };
 use crate::node::Identity;
 use crate::reply::{error_chain, failure};
@@ -88,6 +89,7 @@ impl KubeCluster {
         identity: &Identity,
         config: &KubeConfig,
         labels: BTreeMap<String, String>,
+        copy: SavedCopy,
         events: EventSink,
     ) -> anyhow::Result<Arc<KubeCluster>> {
         let client = KubeClient::open(config)?;
@@ -95,19 +97,17 @@ impl KubeCluster {
             Ok(true) => true,
             Ok(false) => return Err(IdentityTaken { id: identity.id }.into()),
             Err(error) => {
-                warn!(
-                    "waiting for the API server; keeping the current kernel state: {}",
-                    error_chain(&error)
-                );
+                warn!("waiting for the API server: {}", error_chain(&error));
                 false
             }
         };
+        let mirror = mirror::Mirror::new(copy, events.clone(), is_registered);
         let connection = Arc::new(Connection::new(events));
         let (writes, commands) = channel();
         let writer = Writer::new(identity.clone(), client.clone(), connection.clone());
         let thread = thread::Builder::new().name("kube-write".into());
         thread.spawn(move || writer.run(&commands)).context("cannot start a thread")?;
-        let reader = SharedReader::new(identity, labels, connection, writes.clone());
+        let reader = SharedReader::new(identity, labels, connection, writes.clone(), mirror);
         if let KubeConfig::InCluster { address_files } = config {
             reader.lock().api_servers.file = address_files.first().cloned();
         }

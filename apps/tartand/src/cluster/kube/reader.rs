@@ -25,6 +25,7 @@ use crate::cluster::kube::backends::Backends;
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::load_balancer::Feed;
 use crate::cluster::kube::migration::AttachedPod;
+use crate::cluster::kube::mirror::Mirror;
 use crate::cluster::kube::nodes::{AddressSources, Nodes, StateOutcome};
 use crate::cluster::kube::notices::Notice;
 use crate::cluster::kube::object::{ReadObject, Subject};
@@ -61,6 +62,16 @@ const ID: &str = "the id of this node";
 const DNS_SERVICES: [&str; 3] =
     ["kube-system/kube-dns", "kube-system/coredns", "kube-system/rke2-coredns-rke2-coredns"];
 
+/// Returns the name of the watch of this node's Pods.
+pub(super) fn own_pods() -> &'static str {
+    ObjectKind::Pod.words().first().copied().unwrap_or_default()
+}
+
+/// Returns true for the watches whose objects change whenever pods start or end.
+pub(super) fn changes_often(part: &str) -> bool {
+    [NODE, STATES, OWN_ENDPOINTS, ENDPOINTS, SERVICE_ENDPOINTS, UNMIGRATED, own_pods()].contains(&part)
+}
+
 /// The state that all watches share.
 pub(super) struct Reader {
     this: Weak<Mutex<Reader>>,
@@ -69,6 +80,7 @@ pub(super) struct Reader {
     labels: BTreeMap<String, String>,
     connection: Arc<Connection>,
     writes: Sender<Write>,
+    mirror: Mirror,
     /// The watches whose initial list is not complete.
     pending: BTreeSet<&'static str>,
     is_synced: bool,
@@ -101,6 +113,7 @@ impl Reader {
         labels: BTreeMap<String, String>,
         connection: Arc<Connection>,
         writes: Sender<Write>,
+        mirror: Mirror,
     ) -> Reader {
         Reader {
             this,
@@ -108,6 +121,7 @@ impl Reader {
             labels,
             connection,
             writes,
+            mirror,
             pending: BTreeSet::new(),
             is_synced: false,
             unreadable: Unreadable::default(),
@@ -411,7 +425,8 @@ impl Reader {
     /// Starts a watch that only some clusters need, unless it is running. The initial sync waits for it. Otherwise a
     /// restart would briefly withdraw the routes to Services, and the policy rules that refer to them.
     fn follow_on_demand(&mut self, part: &'static str, follow: impl FnOnce(&SharedReader) -> Follow) {
-        let Some(reader) = self.this.upgrade().map(SharedReader) else { return };
+        let Some(reader) = self.this.upgrade() else { return };
+        let reader = SharedReader { reader, mirror: self.mirror.clone() };
         if self.on_demand.insert(part) {
             self.pending.insert(part);
             self.write(Write::Follow(follow(&reader)));
@@ -687,7 +702,11 @@ mod tests {
         let (name, machine) = ("n1".parse().unwrap(), Fingerprint::default());
         let identity = Identity { id: ID, name, machine, is_original: true };
         let (writes, tasks) = channel();
-        (SharedReader::new(&identity, BTreeMap::new(), Arc::new(Connection::new(events)), writes), tasks)
+        let mirror = Mirror::new(crate::cluster::SavedCopy::default(), events.clone(), true);
+        (
+            SharedReader::new(&identity, BTreeMap::new(), Arc::new(Connection::new(events)), writes, mirror),
+            tasks,
+        )
     }
 
     #[test]

@@ -134,7 +134,9 @@ mod tests {
         let stores = Stores { store: open(), watched: open(), servers: Vec::new() };
         let (report, events) = channel();
         let sink = EventSink::new(move |event| report.send(event).is_ok());
-        let cluster = KvCluster::start(&identity, stores, false, |_| false, sink).unwrap();
+        let cluster =
+            KvCluster::start(&identity, stores, false, |_| false, crate::cluster::SavedCopy::default(), sink)
+                .unwrap();
         while !matches!(events.recv().unwrap(), ClusterEvent::Synced) {}
         let agent = Arc::clone(&cluster);
         thread::spawn(move || {

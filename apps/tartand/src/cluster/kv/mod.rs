@@ -7,8 +7,10 @@ mod barrier;
 mod change;
 mod change_gate;
 mod counted;
+mod mirror;
 mod objects;
 mod recovery;
+mod refill;
 mod refused;
 mod registration;
 mod removal;
@@ -35,7 +37,7 @@ use tracing::{error, warn};
 
 use crate::cluster::{
     ClusterBackend, ClusterCommand, Degradations, Edit, EventSink, IsRemembered, KnownNodes, Members,
-    RemoveNodeError, Unconfirmed,
+    RemoveNodeError, SavedCopy, Unconfirmed,
 };
 use crate::config::EtcdKeys;
 use crate::metrics::Metrics;
@@ -43,7 +45,7 @@ use crate::node::Identity;
 use crate::reply::{error_chain, failure};
 use change::ChangeWriter;
 use counted::Counted;
-use recovery::StoreRecovery;
+pub(super) use mirror::PREFIX as COPY_PREFIX;
 use registration::NameHeld;
 use watcher::Watcher;
 use writer::{Write, Writer};
@@ -113,13 +115,15 @@ impl KvCluster {
         stores: Stores,
         take_over: bool,
         waits: impl FnOnce(&anyhow::Error) -> bool,
+        copy: SavedCopy,
         events: EventSink,
     ) -> anyhow::Result<Arc<KvCluster>> {
         let Stores { store, watched, servers } = stores;
         let is_registered = match registration::register(identity, store.as_ref(), take_over) {
             Ok(()) => true,
             Err(error) if waits(&error) => {
-                warn!("waiting for the store; keeping the current kernel state: {error:#}");
+                warn!("waiting for the store: {error:#}");
+                events.put(crate::cluster::ClusterEvent::Unavailable(format!("{error:#}")));
                 false
             }
             Err(error) => return Err(error),
@@ -135,8 +139,7 @@ impl KvCluster {
         let named = |name: &str| thread::Builder::new().name(name.into());
         let writer =
             named("store-write").spawn(move || writer.run(&commands)).context("cannot start a thread")?;
-        let recovery = StoreRecovery::new(identity.id);
-        let watcher = Watcher::new(watched, events, registered, writes.clone(), recovery);
+        let watcher = Watcher::new(identity.id, watched, events, registered, writes.clone(), copy);
         named("store-watch").spawn(move || watcher.run()).context("cannot start a thread")?;
         Ok(Arc::new(KvCluster {
             id: identity.id,

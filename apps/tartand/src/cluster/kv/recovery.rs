@@ -1,11 +1,12 @@
 //! Detects that the store was wiped, replaced or restored from a backup, and arranges for this node's entries to be
 //! written again.
 //!
-//! The agent keeps all lost entries in memory. This module restores the node's blocks, and the networks and IPPools
-//! that all nodes share. The agent is notified, and publishes the node and its pods' interfaces again. Other nodes'
-//! entries stay in memory until their owners rewrite them. Only users write policies and related objects, so these stay
-//! in force until a user applies or deletes them. An outdated value in the store is accepted if no node overwrites it
-//! in time.
+//! The agent keeps all lost entries in memory. This module restores the node's blocks. The agent is notified, and publishes
+//! the node and its pods' interfaces again. Other nodes' entries stay in memory until their owners rewrite them.
+//!
+//! An empty store gets its objects by a [refill](super::refill). In a restored backup, this module restores only networks and
+//! IPPools, and other objects stay in force until a user applies or deletes them. An outdated value in the store is accepted
+//! if no node overwrites it in time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
@@ -21,6 +22,7 @@ use tartan_store::{
 use crate::cluster::OwnEntry;
 use crate::cluster::entry::encode;
 use crate::cluster::kv::barrier::WAITS;
+use crate::cluster::kv::change::object_of;
 
 /// How long nodes have to overwrite outdated values of their entries. After that, the store's values are accepted.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -83,8 +85,8 @@ impl StoreRecovery {
         StoreRecovery { this, known, history: None, remembered, since: None }
     }
 
-    /// Compares a full listing of the store with the known entries.
-    pub(super) fn compare(&mut self, listing: Listing, now: Instant) -> ListingDiff {
+    /// Compares a full listing of the store with the known entries. If it `is_refilled`, the objects that it lacks are deleted.
+    pub(super) fn compare(&mut self, listing: Listing, is_refilled: bool, now: Instant) -> ListingDiff {
         let before = self.history.replace(listing.history.clone());
         let is_other_store = before.as_ref().is_some_and(|before| *before != listing.history);
         let is_same_file = before.is_some_and(|before| before.store == listing.history.store);
@@ -107,11 +109,18 @@ impl StoreRecovery {
         }
         if is_other_store && !is_same_file {
             // Revisions of different stores are not comparable, so treat every tombstone in the new store as newer.
-            self.known.values_mut().for_each(|known| known.revision = Revision(0));
+            for (key, known) in &mut self.known {
+                known.revision = Revision(0);
+                // Only a refill writes a network into another store, because it also writes the policies.
+                if object_of(key).is_some() {
+                    known.writer = EntryWriter::Others;
+                }
+            }
         }
         for key in missing {
             let stays = is_other_store || self.remembered.get(&key) == Some(&None);
-            if stays && !self.was_deleted(&key, &deleted) {
+            let is_deleted = is_refilled && object_of(&key).is_some() || self.was_deleted(&key, &deleted);
+            if stays && !is_deleted {
                 self.remember(&key, None, &mut diff);
             } else {
                 diff.changes.push(Change::Delete { key: key.into(), revision: Revision(0) });
@@ -371,7 +380,7 @@ mod tests {
 
     /// Compares a listing and records the resulting changes, as the watcher does.
     fn list(recovery: &mut StoreRecovery, listing: Listing) -> ListingDiff {
-        let diff = recovery.compare(listing, Instant::now());
+        let diff = recovery.compare(listing, false, Instant::now());
         for change in &diff.changes {
             recovery.note(change);
         }
@@ -404,7 +413,7 @@ mod tests {
         let mut recovery = agent();
         let diff = list(&mut recovery, listing("b", 1, vec![]));
         assert_eq!(diff.changes, []);
-        assert_eq!(restores(&diff), [(BLOCK, Expect::Absent), ("network/default", Expect::Absent)]);
+        assert_eq!(restores(&diff), [(BLOCK, Expect::Absent)]);
         assert_eq!(diff.lost, [OwnEntry::Node]);
         let reported = recovery.summary().unwrap();
         assert!(reported.contains(": 1 network, 2 nodes, 2 blocks."), "{reported}");

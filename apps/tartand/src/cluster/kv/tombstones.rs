@@ -1,6 +1,6 @@
 //! Tombstones: store entries that record the deletion of an object.
 //!
-//! If the store is wiped, agents keep its objects in memory and restore the networks (see [`super::recovery`]). A
+//! If the store loses data, agents write its objects again (see [`super::refill`] and [`super::recovery`]). A
 //! tombstone stops an agent that reconnects late from restoring an object that was deleted in the meantime.
 
 use tartan_objects::object::{ObjectKey, ObjectKind};

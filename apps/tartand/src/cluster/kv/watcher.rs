@@ -19,9 +19,10 @@ use crate::cluster::entry::EntryReader;
 use crate::cluster::kv::barrier::{WAITS, barrier};
 use crate::cluster::kv::change_gate::ChangeGate;
 use crate::cluster::kv::recovery::StoreRecovery;
+use crate::cluster::kv::refill::{Outcome, Refill};
 use crate::cluster::kv::writer::Write;
-use crate::cluster::kv::{RETRY_DELAY, live_members};
-use crate::cluster::{ClusterEvent, EventSink};
+use crate::cluster::kv::{RETRY_DELAY, live_members, mirror};
+use crate::cluster::{ClusterEvent, EventSink, SavedCopy};
 use crate::state::unix_millis;
 
 /// Maximum time between checks for changes. Polling is needed because a wake-up is lost if a writer is
@@ -34,11 +35,15 @@ type Flow = ControlFlow<()>;
 pub(super) struct Watcher {
     store: Arc<dyn Store>,
     events: EventSink,
-    /// Signals that this node has registered its name. Nothing is reported earlier, because another machine may be
+    /// Signals that this node has registered its name. The store is not read earlier, because another machine may be
     /// using the same name or ID.
     registered: Receiver<()>,
     writes: Sender<Write>,
     recovery: StoreRecovery,
+    refill: Refill,
+    copy: SavedCopy,
+    /// The previous agent's last listing, until it is reported or the store has been read.
+    saved: Option<Listing>,
     gate: ChangeGate,
     reader: EntryReader,
     /// The error for each object that cannot be parsed because it is corrupt or from a newer release, by key.
@@ -49,18 +54,22 @@ pub(super) struct Watcher {
 
 impl Watcher {
     pub(super) fn new(
+        this: NodeId,
         store: Arc<dyn Store>,
         events: EventSink,
         registered: Receiver<()>,
         writes: Sender<Write>,
-        recovery: StoreRecovery,
+        copy: SavedCopy,
     ) -> Watcher {
         Watcher {
             store,
             events,
             registered,
             writes,
-            recovery,
+            recovery: StoreRecovery::new(this),
+            refill: Refill::new(this),
+            copy,
+            saved: None,
             gate: ChangeGate::default(),
             reader: EntryReader::default(),
             unreadable: BTreeMap::new(),
@@ -69,7 +78,13 @@ impl Watcher {
     }
 
     pub(super) fn run(mut self) {
-        if self.registered.recv().is_err() {
+        self.saved = mirror::load(&self.copy);
+        if let Some(saved) = &self.saved {
+            self.refill.note_listing(saved);
+        }
+        if self.registered.try_recv().is_err()
+            && (self.report_saved().is_break() || self.registered.recv().is_err())
+        {
             return;
         }
         loop {
@@ -88,6 +103,18 @@ impl Watcher {
         if self.events.put(event) { Flow::Continue(()) } else { Flow::Break(()) }
     }
 
+    /// Reports the entries of the node's copy as if the store had listed them, unless the agent has other entries already.
+    fn report_saved(&mut self) -> Flow {
+        let Some((saved, saved_ms)) = self.saved.take().zip(self.copy.saved_ms()) else {
+            return Flow::Continue(());
+        };
+        self.report(ClusterEvent::FromCopy(Some(saved_ms)))?;
+        let diff = self.recovery.compare(saved, false, Instant::now());
+        self.report_batch(diff.changes)?;
+        self.report(ClusterEvent::Unreadable(self.unreadable.values().cloned().collect()))?;
+        if self.unreadable.is_empty() { self.report(ClusterEvent::Synced) } else { Flow::Continue(()) }
+    }
+
     /// Reports that the store is unavailable, and sleeps until the next attempt.
     fn wait_for_store(&mut self, error: &StoreError) -> Flow {
         let error = describe(error);
@@ -97,6 +124,7 @@ impl Watcher {
             self.failure = Some(error.clone());
         }
         self.report(ClusterEvent::Unavailable(error))?;
+        self.report_saved()?;
         thread::sleep(RETRY_DELAY);
         Flow::Continue(())
     }
@@ -114,8 +142,12 @@ impl Watcher {
     /// last revision, because a full listing by every node would overload a store that has just recovered.
     fn follow(&mut self) -> Result<(), StoreError> {
         let listing = self.store.list("")?;
+        let refilled = self.refill.run(self.store.as_ref(), &listing)?;
+        if refilled == Outcome::Changed {
+            return Err(StoreError::Compacted);
+        }
         let mut watch = self.store.watch("", listing.revision)?;
-        if self.report_listing(listing).is_break() {
+        if self.report_listing(listing, refilled == Outcome::Complete).is_break() {
             return Ok(());
         }
         loop {
@@ -145,8 +177,11 @@ impl Watcher {
         }
     }
 
-    fn report_listing(&mut self, listing: Listing) -> Flow {
-        let diff = self.recovery.compare(listing, Instant::now());
+    fn report_listing(&mut self, listing: Listing, is_refilled: bool) -> Flow {
+        self.saved = None;
+        self.refill.note_listing(&listing);
+        mirror::save_listing(&self.copy, &listing);
+        let diff = self.recovery.compare(listing, is_refilled, Instant::now());
         if diff.is_other_store {
             let entries = diff.restores.len() + diff.lost.len();
             info!("the store was wiped, replaced or restored; writing {entries} entries of this node again");
@@ -166,6 +201,8 @@ impl Watcher {
     }
 
     fn report_changes(&mut self, changes: Vec<Change>) -> Flow {
+        self.refill.note_changes(&changes);
+        mirror::save_changes(&self.copy, &changes);
         if self.end_failure() {
             self.gate.postpone(Instant::now());
             self.report(ClusterEvent::Available)?;
@@ -192,6 +229,9 @@ impl Watcher {
     /// traffic.
     fn report_sync_state(&self) -> Flow {
         self.report(ClusterEvent::Unreadable(self.unreadable.values().cloned().collect()))?;
+        if !self.gate.holds_listing() {
+            self.report(ClusterEvent::FromCopy(None))?;
+        }
         if self.unreadable.is_empty() && !self.gate.holds_listing() {
             self.report(ClusterEvent::Synced)
         } else {
@@ -375,7 +415,7 @@ mod tests {
         };
         let ((report, events), (register, registered), (writes, _writes)) = (channel(), channel(), channel());
         let sink = EventSink::new(move |event| report.send(event).is_ok());
-        let watcher = Watcher::new(store.clone(), sink, registered, writes, StoreRecovery::new(ME));
+        let watcher = Watcher::new(ME, store.clone(), sink, registered, writes, SavedCopy::default());
         register.send(()).unwrap();
         thread::spawn(move || watcher.run());
         until(&events, |event| matches!(event, ClusterEvent::Synced));

@@ -196,6 +196,12 @@ impl Docker {
         self.get(&format!("/containers/{id}/json"), REQUEST_TIMEOUT)
     }
 
+    pub(super) fn start(&self, id: &str) -> Result<(), EngineError> {
+        self.engine
+            .post(&format!("/containers/{id}/start"), &serde_json::json!({}), 12 * REQUEST_TIMEOUT)
+            .map(drop)
+    }
+
     pub(super) fn create_network(&self, network: &Value) -> Result<(), EngineError> {
         // Allow more time, because dockerd calls Tartan's driver during this request.
         self.engine.post("/networks/create", network, 6 * REQUEST_TIMEOUT).map(drop)
@@ -336,6 +342,10 @@ impl Inspection {
         let attachments = self.network_settings.networks.iter().flat_map(BTreeMap::values);
         let is_it = move |at: &&Attachment| interface_name(&at.endpoint_id).as_ref() == Some(interface);
         attachments.filter(is_it).flat_map(|at| at.aliases.iter().flatten()).map(String::as_str)
+    }
+
+    pub(super) fn last_error(&self) -> &str {
+        &self.state.error
     }
 
     /// Returns true if the container has a restart policy, and Docker failed to start it.

@@ -29,7 +29,7 @@ use tracing::{debug, info};
 
 use super::api::{self, Docker};
 use super::records::NetworkRecord;
-use super::{Shared, network, ports, time_left};
+use super::{Shared, deferred, network, ports, time_left};
 use crate::event::Event;
 use crate::kernel::Needs;
 use crate::node::random;
@@ -147,10 +147,39 @@ impl Driver {
                 "tartan does not support --gateway: each host is the gateway of its containers",
             ));
         }
-        let wanted = Reservation { pool: asked.pool, address: asked.address };
-        let make = |reply| Event::Pod(PodRequest::Reserve { wanted, reply });
-        let address = self.shared.inbox.request(time_left(until), make)?;
-        Ok(json!(AddressResponse { address }))
+        let (deferred, pool) = (&self.shared.deferred, asked.pool);
+        let starting = deferred.starting();
+        let pod = starting.clone();
+        let (is_in_sync, has_reserved, previous) = self.ask(until, move |view| {
+            let world = view.state.world();
+            let previous = world.ipam.previous();
+            let is_in_use =
+                |address: &IpAddr| world.workloads.in_service().any(|it| it.addresses.contains(address));
+            let own = pod.and_then(|pod| previous.in_pool(&pod, &pool)).filter(|address| !is_in_use(address));
+            (world.local.in_sync(), previous.are_reserved && !previous.interfaces.is_empty(), own)
+        })?;
+        let is_booting = || starting.is_none() && self.docker.as_ref().is_some_and(deferred::is_booting);
+        let must_wait =
+            if is_in_sync { has_reserved && asked.address.is_none() } else { deferred.has_waited() };
+        if must_wait && is_booting() {
+            return Err(
+                deferred.defer(failure(FailureCode::TryAgain, "the agent has not read its store yet"))
+            );
+        }
+        let reserve = |address| {
+            let make =
+                |reply| Event::Pod(PodRequest::Reserve { wanted: Reservation { pool, address }, reply });
+            self.shared.inbox.request(time_left(until), make)
+        };
+        // The previous address may belong to another node by now.
+        let returned = previous.filter(|_| asked.address.is_none()).and_then(|it| reserve(Some(it)).ok());
+        match returned.map_or_else(|| reserve(asked.address), Ok) {
+            Ok(address) => Ok(json!(AddressResponse { address })),
+            Err(failure) if failure.code == FailureCode::TryAgain && (starting.is_some() || is_booting()) => {
+                Err(deferred.defer(failure))
+            }
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Handles `CreateNetwork`: validates the network and records its options. Its subnets determine everything else.
@@ -314,7 +343,21 @@ impl Driver {
         let has_both = interface.has_ipv6 && interface.host_ports.iter().any(|port| port.address.is_none());
         let is_second =
             self.endpoints.lock().get(&asked.endpoint_id).is_some_and(|endpoint| !endpoint.has_ports);
-        match (asked.options.is_ipv4_only, has_both) {
+        // Docker revokes the ports of a gateway that it replaces, so a network that still has them stays the gateway for IPv4.
+        let others = self.ask(until, |view| view.interfaces_of(Runtime::Docker))?;
+        let is_ipv4_gateway = |other: &RuntimeInterface| {
+            other.key.container == interface.key.container
+                && other.key != interface.key
+                && other.host_ports.iter().any(|port| port.address.is_none_or(|address| address.is_ipv4()))
+        };
+        let ipv4_gateway = others.into_iter().find(is_ipv4_gateway);
+        let ipv4_gateway = ipv4_gateway.filter(|_| interface.has_ipv6 && !asked.options.is_ipv4_only);
+        if let Some(other) = &ipv4_gateway
+            && other.host_ports.iter().any(|port| port.address.is_none())
+        {
+            self.shared.ports.publish(other, &ports::of_family(&ranges, Family::Ipv4), until)?;
+        }
+        match (asked.options.is_ipv4_only, has_both || ipv4_gateway.is_some()) {
             (true, _) => publish(Some(Family::Ipv4)),
             (false, true) => publish(Some(Family::Ipv6)),
             (false, false) if is_second && interface.has_ipv6 => {

@@ -2,6 +2,7 @@
 //! dockerd never repeats a call that the agent missed.
 
 mod api;
+mod deferred;
 mod dns;
 mod driver;
 mod network;
@@ -41,6 +42,7 @@ pub(super) struct Shared {
     metrics: Arc<Metrics>,
     records: NetworkRecords,
     ports: PortPublisher,
+    deferred: deferred::Deferred,
     /// True if dockerd has called `Join` since the watcher's last check, which shows that dockerd is running.
     has_joined: AtomicBool,
     /// True if the watcher may create the network `tartan`. The watcher holds this lock during the creation.
@@ -54,6 +56,7 @@ impl Shared {
         Shared {
             records: NetworkRecords::read(state_dir),
             ports: PortPublisher::new(inbox.clone()),
+            deferred: deferred::Deferred::default(),
             inbox,
             metrics,
             has_joined: AtomicBool::new(false),

@@ -81,6 +81,8 @@ pub(in crate::containers) struct Watcher {
     /// True if the cluster had no pools for the network `tartan` at the last comparison.
     awaits_pools: bool,
     roles: Roles,
+    /// The number of deferred containers that did not start. It selects the next one, so that none holds up the others.
+    failed_starts: usize,
 }
 
 /// The snapshot of the agent's state that is compared with Docker's.
@@ -112,6 +114,7 @@ impl Watcher {
             pools: Vec::new(),
             awaits_pools: false,
             roles: Roles::default(),
+            failed_starts: 0,
         }
     }
 
@@ -292,7 +295,8 @@ impl Watcher {
             }
         }
         described?;
-        let stayed_down = self.stayed_down(&networks, &containers, is_full)?;
+        let (stayed_down, deferred) = self.stayed_down(&networks, &containers, is_full)?;
+        self.start_next(&deferred, &containers, known)?;
         let shared_subnets = network::not_isolated(&networks, &known.all_pools);
         let dns_remedy = self.dns.as_ref().and_then(DnsSetting::remedy);
         Ok(DockerStatus {
@@ -364,14 +368,38 @@ impl Watcher {
         Ok(())
     }
 
-    /// Returns the containers with a restart policy that Docker failed to start. Unless `is_full`, only rechecks those
-    /// that were already reported, because there may be many stopped containers.
-    fn stayed_down(
+    /// Starts one deferred container. The next comparison finishes its interface, and starts the next one.
+    fn start_next(
+        &mut self,
+        deferred: &[&Container],
+        all: &[Container],
+        known: &Known,
+    ) -> Result<(), EngineError> {
+        if deferred.is_empty() {
+            return Ok(());
+        }
+        self.again = Some(Instant::now() + POLL_INTERVAL);
+        // The pools are unknown until the agent has read its store or its copy.
+        if known.all_pools.is_empty() {
+            return Ok(());
+        }
+        let Some(next) = deferred.get(self.failed_starts % deferred.len()) else { return Ok(()) };
+        if self.shared.deferred.start(&self.docker, next, all)? {
+            self.again = Some(Instant::now());
+        } else {
+            self.failed_starts += 1;
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the containers with a restart policy that Docker failed to start, and those among them that the
+    /// driver has deferred. Unless `is_full`, only rechecks the reported ones, because there may be many stopped containers.
+    fn stayed_down<'a>(
         &self,
         networks: &[Network],
-        containers: &[Container],
+        containers: &'a [Container],
         is_full: bool,
-    ) -> Result<Vec<String>, EngineError> {
+    ) -> Result<(Vec<String>, Vec<&'a Container>), EngineError> {
         // Skip containers that are starting, because Docker does not answer requests to inspect them.
         let is_starting =
             |name: &str| networks.iter().flat_map(Network::endpoints).any(|(_, held)| held.name == name);
@@ -383,15 +411,18 @@ impl Watcher {
                 && container.is_on_any(networks)
                 && !is_starting(name)
         });
-        let mut down = Vec::new();
+        let (mut down, mut deferred) = (Vec::new(), Vec::new());
         for container in stopped.take(MAX_STOPPED) {
             match self.docker.inspect(&container.id) {
-                Ok(details) if details.has_stayed_down() => down.push(container.name().into()),
+                Ok(details) if details.has_stayed_down() => {
+                    down.push(container.name().into());
+                    deferred.extend(super::deferred::is_deferred(details.last_error()).then_some(container));
+                }
                 Ok(_) | Err(EngineError::Refused { status: 404, .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(down)
+        Ok((down, deferred))
     }
 
     /// Creates the network `tartan` if it is missing, for example after `docker network prune`. Returns a warning if

@@ -143,18 +143,19 @@ fn a_pod_that_was_deleted_while_no_agent_ran_is_removed_by_the_next_start_only()
 }
 
 #[test]
-fn a_gc_removes_the_interfaces_that_the_runtime_does_not_list() {
+fn a_gc_removes_only_unlisted_interfaces_whose_pods_have_ended() {
     let (cluster, mut agent) = agent_in_cluster();
-    let (web, _db, _job) = (agent.add("web"), agent.add("db"), agent.add("job"));
+    let (web, db, _job) = (agent.add("web"), agent.add("db"), agent.add("job"));
+    agent.settle();
+    agent.kernel.delete_netns("job");
     agent.settle();
     let gc = agent.gc(&["web"]);
     agent.settle();
     gc.ok();
     agent.wait(1);
     assert_connected(&agent, "web", web.ok().ips[0].address);
-    assert_gone(&agent, "db");
-    assert_gone(&agent, "job");
-    assert_eq!(cluster.endpoints_of(&agent.id()).len(), 1);
+    assert_connected(&agent, "db", db.ok().ips[0].address);
+    assert_eq!(cluster.endpoints_of(&agent.id()).len(), 2);
 }
 
 #[test]

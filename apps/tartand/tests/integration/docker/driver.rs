@@ -257,3 +257,51 @@ fn a_call_ends_before_docker_gives_up() {
     assert!(site.join(WEB, &json!({}))["InterfaceName"].is_object());
     assert!(start.elapsed() < DOCKERD_TIMEOUT);
 }
+
+/// The calls are those of Docker 29, for a container whose second network has only IPv4 and the higher priority.
+#[test]
+fn each_family_of_a_port_leads_to_its_gateway_in_either_order() {
+    const PORT: u16 = 27_420;
+    let network = |name: &str, vni: u8, pools: &str| {
+        format!(
+            "{{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {{name: {name}}}, \
+             spec: {{preset: canal, vxlan: {{vni: {vni}}}, pools: [{pools}]}}}}"
+        )
+    };
+    let (dual, back) = ((WEB, ["10.7.0.0/16", "fd00:7::/56"].as_slice()), (DB, [POOL].as_slice()));
+    for calls in [&[(dual, false), (back, true), (dual, false)][..], &[(back, false), (dual, false)]] {
+        let mut site = Site::start();
+        site.cluster.apply(&network("dual", 7, "{cidr: 10.7.0.0/16}, {cidr: 'fd00:7::/56'}"));
+        site.docker.set_hanging(true);
+        site.agent.settle();
+        let mut addresses = std::collections::BTreeMap::new();
+        for ((endpoint, pools), is_ipv4_only) in calls {
+            if !addresses.contains_key(endpoint) {
+                let request = |pool: &&str| {
+                    site.call("IpamDriver.RequestAddress", &json!({"PoolID": pool, "Address": ""}))
+                };
+                let given = Vec::from_iter(
+                    pools.iter().map(request).map(|it| it["Address"].as_str().unwrap().to_owned()),
+                );
+                let interface = json!({"Address": given[0], "AddressIPv6": given.get(1).map_or("", String::as_str), "MacAddress": ""});
+                site.call("NetworkDriver.CreateEndpoint", &json!({"NetworkID": NETWORK, "EndpointID": endpoint, "Interface": interface, "Options": {}}));
+                let mut join = site.join_request(WEB);
+                join["EndpointID"] = json!(endpoint);
+                let joined = site.call("NetworkDriver.Join", &join);
+                assert!(joined["InterfaceName"].is_object(), "{joined}");
+                addresses.insert(*endpoint, given.last().unwrap().split('/').next().unwrap().to_owned());
+            }
+            let port = json!({"Proto": 6, "IP": "", "Port": 80, "HostIP": "", "HostPort": PORT, "HostPortEnd": PORT});
+            let options = json!({"com.docker.network.portmap": [port], "com.docker.network.driver.private.no_proxy_6to4": is_ipv4_only});
+            let request = json!({"EndpointID": endpoint, "Options": options});
+            assert_eq!(site.call("NetworkDriver.ProgramExternalConnectivity", &request), json!({}));
+        }
+        let rows = Vec::from_iter(site.agent.kernel.rows().iter().map(ToString::to_string));
+        let rows = Vec::from_iter(rows.into_iter().filter(|row| row.contains(&PORT.to_string())));
+        assert!(
+            addresses.values().all(|address| rows.iter().any(|row| row.contains(address))),
+            "{addresses:?} {rows:?}"
+        );
+        site.docker.set_hanging(false);
+    }
+}

@@ -8,6 +8,7 @@ use tartan_model::Cidr;
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::Resource;
 use tartand::cluster::ClusterBackend;
+use tartand::cluster::{Owner, SavedCopy};
 
 use super::node::TestNode;
 use super::site::{Site, claim_block, core, define_kinds, delete_kinds, start_server, tartan};
@@ -147,6 +148,47 @@ fn an_outage_leaves_the_kernel_unchanged_and_writes_catch_up() {
     server.come_back();
     node.until(|node| site.published(node).filter(|left| *left == [format!("default/{}", pods[1])]));
     node.until_status(|status| status.healthy);
+}
+
+#[test]
+fn an_agent_starts_from_its_copy_and_then_learns_what_it_has_missed() {
+    const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+    let server = start_server();
+    let site = Site::new(server.kubeconfig(), "n".into());
+    let name = site.start_node(1, &["10.244.1.0/24"]).name().to_owned();
+    for policy in ["a", "b"] {
+        let object = serde_json::json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": {"name": policy, "namespace": "default"}, "spec": {"podSelector": {}}});
+        server.put(&format!("{POLICIES}/{policy}"), object);
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let start = || {
+        let (id, labels) = (tartan_model::NodeId::from_bytes([1; 16]), Default::default());
+        let owner = Owner {
+            id,
+            name: name.parse().unwrap(),
+            store: "k".into(),
+            labels,
+            mesh_port: "1".parse().unwrap(),
+        };
+        let copy = SavedCopy::open(folder.path(), &owner, true);
+        (TestNode::start_with(&site, 1, &name, copy.clone()).unwrap(), copy)
+    };
+    let (mut node, copy) = start();
+    let pod = site.create_pod(&node, "web");
+    node.add(&pod);
+    node.until_status(|status| status.healthy && status.policies == 2);
+    copy.close();
+    drop(node);
+
+    server.go_away();
+    server.delete(&format!("{POLICIES}/b"));
+    let (mut node, _copy) = start();
+    let is_from_copy = |row: &ConditionRow| row.code == "RunsFromCopy";
+    node.until_status(|status| status.policies == 2 && status.conditions.iter().any(is_from_copy));
+    node.add(&pod);
+    server.come_back();
+    node.until_status(|status| status.healthy && status.policies == 1);
 }
 
 #[test]

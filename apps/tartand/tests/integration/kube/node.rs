@@ -18,6 +18,7 @@ use tartan_rpc::Server;
 use tartan_sim::{FakeAuthorizer, FakeKernel, FakeNode, FakeTunnel};
 use tartand::agent::{Agent, Parts};
 use tartand::api::SocketApi;
+use tartand::cluster::SavedCopy;
 use tartand::cluster::kube::KubeCluster;
 use tartand::cluster::{ClusterBackend, LeaveRequest};
 use tartand::event::{Event, Inbox};
@@ -49,6 +50,15 @@ pub(crate) struct TestNode {
 impl TestNode {
     /// Starts the agent of the node `name`. `number` determines the node's ID and address.
     pub(crate) fn start(site: &Site, number: u8, name: &str) -> anyhow::Result<TestNode> {
+        TestNode::start_with(site, number, name, SavedCopy::default())
+    }
+
+    pub(crate) fn start_with(
+        site: &Site,
+        number: u8,
+        name: &str,
+        copy: SavedCopy,
+    ) -> anyhow::Result<TestNode> {
         let identity = Identity {
             id: NodeId::from_bytes([number; 16]),
             name: name.parse()?,
@@ -56,7 +66,8 @@ impl TestNode {
             is_original: true,
         };
         let (inbox, events) = Inbox::new()?;
-        let cluster = KubeCluster::start(&identity, &site.config, BTreeMap::new(), inbox.cluster_events())?;
+        let cluster =
+            KubeCluster::start(&identity, &site.config, BTreeMap::new(), copy, inbox.cluster_events())?;
         let folder = tempfile::tempdir()?;
         let address = InterfaceAddress::new(Ipv4Addr::new(192, 168, 0, number).into(), 24).unwrap();
         let kernel = FakeNode::new(folder.path(), address);

@@ -13,12 +13,13 @@ use tartan_store_kube::{Event, KubeClient, Pause, RawValue, Resource};
 use tracing::warn;
 
 use super::{
-    API_SERVERS, BLOCKS, DNS_SERVICE, NETWORKS, NODE, OWN_ENDPOINTS, Reader, SERVICE_RANGES, STATES,
-    UNMIGRATED,
+    API_SERVERS, BLOCKS, DNS_SERVICE, ENDPOINTS, NETWORKS, NODE, OWN_ENDPOINTS, Reader, SERVICE_RANGES,
+    STATES, UNMIGRATED,
 };
 use crate::cluster::kube::change_feed::Record;
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::migration::AttachedPod;
+use crate::cluster::kube::mirror::Mirror;
 use crate::cluster::kube::object::read_object;
 use crate::cluster::kube::resources::{self, Group};
 use crate::cluster::kube::writer::{Follow, Write};
@@ -32,7 +33,10 @@ struct WithStatus {
 
 /// A handle to the [`Reader`], of which each watch holds a clone.
 #[derive(Clone)]
-pub(in crate::cluster::kube) struct SharedReader(pub(super) Arc<Mutex<Reader>>);
+pub(in crate::cluster::kube) struct SharedReader {
+    pub(super) reader: Arc<Mutex<Reader>>,
+    pub(super) mirror: Mirror,
+}
 
 impl SharedReader {
     pub(in crate::cluster::kube) fn new(
@@ -40,14 +44,16 @@ impl SharedReader {
         labels: BTreeMap<String, String>,
         connection: Arc<Connection>,
         writes: Sender<Write>,
+        mirror: Mirror,
     ) -> SharedReader {
-        SharedReader(Arc::new_cyclic(|this| {
-            Mutex::new(Reader::new(this.clone(), identity, labels, connection, writes))
-        }))
+        let reader = Arc::new_cyclic(|this| {
+            Mutex::new(Reader::new(this.clone(), identity, labels, connection, writes, mirror.clone()))
+        });
+        SharedReader { reader, mirror }
     }
 
     pub(in crate::cluster::kube) fn lock(&self) -> MutexGuard<'_, Reader> {
-        self.0.lock()
+        self.reader.lock()
     }
 
     /// Starts all watches that every cluster needs.
@@ -127,7 +133,8 @@ impl SharedReader {
     ) -> Follow {
         let reader = self.clone();
         let report = move |event| reader.lock().take_parsed(part, event, take);
-        Box::new(move |client| client.watch(resource, parse::<T>, report))
+        let mirror = self.mirror.clone();
+        Box::new(move |client| mirror.watch(client, part, resource, parse::<T>, report))
     }
 
     /// Returns a function that starts a watch of all NodeEndpoints. The watch ends at its first event after the last use.
@@ -135,7 +142,8 @@ impl SharedReader {
         let reader = self.clone();
         let report = move |event| reader.lock().take_remote_event(event);
         let resource = resources::node_endpoints().paused_by(pause);
-        Box::new(move |client| client.watch(resource, parse::<NodeEndpoints>, report))
+        let mirror = self.mirror.clone();
+        Box::new(move |client| mirror.watch(client, ENDPOINTS, resource, parse::<NodeEndpoints>, report))
     }
 
     /// Returns a function that starts a watch of the change feed. The watch ends after that of all NodeEndpoints.
@@ -161,7 +169,8 @@ impl SharedReader {
         let read = move |object: &RawValue| read_object(kind, object);
         let take = move |reader: &mut Reader, name: &str, object| reader.take_object(kind, name, object);
         let report = move |event| reader.lock().take(part, event, take);
-        Box::new(move |client| client.watch(resource, read, report))
+        let mirror = self.mirror.clone();
+        Box::new(move |client| mirror.watch(client, part, resource, read, report))
     }
 
     /// Returns a function that starts a watch of a policy kind in one API group.
@@ -178,7 +187,8 @@ impl SharedReader {
             reader.take_policies(kind, group, name, object);
         };
         let report = move |event| reader.lock().take(part, event, take);
-        Box::new(move |client| client.watch(resource, read, report))
+        let mirror = self.mirror.clone();
+        Box::new(move |client| mirror.watch(client, part, resource, read, report))
     }
 }
 

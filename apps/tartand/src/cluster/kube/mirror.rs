@@ -1,0 +1,164 @@
+//! Keeps the objects of each watch in the node's [copy](SavedCopy), and starts the watches from it if the API server is
+//! unreachable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde_json::Value;
+use tartan_store::{Entry, Revision};
+use tartan_store_kube::{Event, KubeClient, RawValue, Report, Resource};
+
+use crate::cluster::entry::encode;
+use crate::cluster::saved::{SavedCopy, Urgency};
+use crate::cluster::{ClusterEvent, EventSink};
+
+/// The name of the entry that marks a watch's objects as complete. No object has an empty name.
+const COMPLETE: &str = "";
+
+#[derive(Clone)]
+pub(super) struct Mirror {
+    copy: SavedCopy,
+    events: EventSink,
+    /// The watches that started from the copy, and have not listed their objects since. `None` once the copy is not in use.
+    unconfirmed: Arc<Mutex<Option<BTreeSet<&'static str>>>>,
+}
+
+impl Mirror {
+    pub(super) fn new(copy: SavedCopy, events: EventSink, is_reachable: bool) -> Mirror {
+        let saved_ms = copy.saved_ms().filter(|_| !is_reachable);
+        if saved_ms.is_some() {
+            events.put(ClusterEvent::FromCopy(saved_ms));
+        }
+        Mirror { copy, events, unconfirmed: Arc::new(Mutex::new(saved_ms.map(|_| BTreeSet::new()))) }
+    }
+
+    /// Works like [`KubeClient::watch`]. `part` names the watch.
+    pub(super) fn watch<T>(
+        &self,
+        client: &KubeClient,
+        part: &'static str,
+        resource: Resource,
+        read: impl Fn(&RawValue) -> T + Send + 'static,
+        mut report: impl FnMut(Event<T>) -> bool + Send + 'static,
+    ) {
+        self.watch_raw(client, part, resource, Box::new(move |event| report(event.map(&read))));
+    }
+
+    fn watch_raw(&self, client: &KubeClient, part: &'static str, resource: Resource, mut report: Report) {
+        let prefix = format!("watch/{part}/");
+        let known = self.replay(part, &prefix, &mut report);
+        let (mirror, watched) = (self.clone(), resource.clone());
+        let mut saver =
+            Saver { copy: self.copy.clone(), part, prefix, state: State::Listing(BTreeMap::new()) };
+        let report = move |event: Event<&RawValue>| {
+            saver.note(&event);
+            let is_synced = matches!(event, Event::Synced);
+            let continues = report(event);
+            if watched.is_paused() {
+                saver.give_up();
+            }
+            if is_synced || !continues {
+                mirror.confirm(part);
+            }
+            continues
+        };
+        client.watch_from(resource, known, Box::new(report));
+    }
+
+    /// Reports the saved objects while the copy is in use. Returns their names.
+    fn replay(&self, part: &'static str, prefix: &str, report: &mut Report) -> Vec<String> {
+        if self.unconfirmed.lock().as_mut().map(|watches| watches.insert(part)).is_none() {
+            return Vec::new();
+        }
+        let entries = self.copy.list(prefix);
+        let Some((_, entries)) = entries.split_first().filter(|(first, _)| first.key == COMPLETE) else {
+            return Vec::new();
+        };
+        let objects: Result<Vec<&RawValue>, _> =
+            entries.iter().map(|it| serde_json::from_slice(&it.value)).collect();
+        let Ok(objects) = objects else { return Vec::new() };
+        for (entry, object) in entries.iter().zip(objects) {
+            report(Event::Put(entry.key.clone(), object));
+        }
+        report(Event::Synced);
+        entries.iter().map(|entry| entry.key.clone()).collect()
+    }
+
+    fn confirm(&self, part: &'static str) {
+        let is_last = |watches: &mut BTreeSet<&str>| watches.remove(part) && watches.is_empty();
+        if self.unconfirmed.lock().take_if(is_last).is_some() {
+            self.events.put(ClusterEvent::FromCopy(None));
+        }
+    }
+}
+
+/// Saves the objects of one watch.
+struct Saver {
+    copy: SavedCopy,
+    part: &'static str,
+    prefix: String,
+    state: State,
+}
+
+enum State {
+    /// The objects of the first list, which replace the saved ones when it is complete.
+    Listing(BTreeMap<String, Vec<u8>>),
+    Following,
+    /// The watch has missed changes, because the change feed delivers them.
+    Incomplete,
+}
+
+impl Saver {
+    fn note(&mut self, event: &Event<&RawValue>) {
+        let (name, value) = match event {
+            Event::Put(name, object) => (name, Some(self.stored_form(object))),
+            Event::Deleted(name) => (name, None),
+            Event::Synced => return self.end_list(),
+            _ => return,
+        };
+        match (&mut self.state, value) {
+            (State::Listing(objects), Some(value)) => drop(objects.insert(name.clone(), value)),
+            (State::Listing(objects), None) => drop(objects.remove(name)),
+            (State::Following, value) => {
+                let urgency =
+                    if super::reader::changes_often(self.part) { Urgency::Later } else { Urgency::Now };
+                self.copy
+                    .write([(format!("{}{name}", self.prefix), value.map(|it| (it, Revision(0))))], urgency);
+            }
+            (State::Incomplete, _) => {}
+        }
+    }
+
+    fn end_list(&mut self) {
+        let State::Listing(objects) = &mut self.state else { return };
+        let objects = std::mem::take(objects).into_iter().chain([(COMPLETE.into(), Vec::new())]);
+        self.copy
+            .replace(&self.prefix, objects.map(|(key, value)| Entry { key, value, revision: Revision(0) }));
+        self.state = State::Following;
+    }
+
+    fn give_up(&mut self) {
+        if !matches!(std::mem::replace(&mut self.state, State::Incomplete), State::Incomplete) {
+            self.copy.replace(&self.prefix, []);
+        }
+    }
+
+    /// Returns an object's JSON. A Pod is saved without the fields that may hold passwords.
+    fn stored_form(&self, object: &RawValue) -> Vec<u8> {
+        if self.part != super::reader::own_pods() {
+            return object.get().into();
+        }
+        let mut pod: Value = serde_json::from_str(object.get()).unwrap_or_default();
+        if let Some(Value::Object(annotations)) = pod.pointer_mut("/metadata/annotations") {
+            annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
+        }
+        for list in ["/spec/containers", "/spec/initContainers", "/spec/ephemeralContainers"] {
+            let containers = pod.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+            for container in containers.filter_map(Value::as_object_mut) {
+                container.retain(|key, _| ["name", "ports", "restartPolicy"].contains(&key.as_str()));
+            }
+        }
+        encode(&pod)
+    }
+}

@@ -434,6 +434,12 @@ impl<K: NodeKernel> Agent<K> {
                 Event::Pod(PodRequest::Add { reply, .. }) if self.cluster.is_leaving() => {
                     reply.send(Err(failure(FailureCode::Stopping, "this node is leaving the cluster")));
                 }
+                Event::Pod(PodRequest::Add { reply, .. }) if self.cluster.is_catching_up() => {
+                    reply.send(Err(failure(
+                        FailureCode::TryAgain,
+                        "the agent is still reading the cluster's policies",
+                    )));
+                }
                 Event::Pod(request) => self.pods.submit(request, &mut self.state, &mut self.kernel, now),
                 Event::Leave(request) => {
                     if self.cluster.begin_leave(request, &self.state, now) {

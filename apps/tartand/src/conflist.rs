@@ -185,6 +185,12 @@ mod tests {
     }
 
     #[test]
+    fn a_request_to_disable_garbage_collection_is_kept() {
+        let list = serde_json::json!({"disableGC": true, "plugins": [{"type": PLUGIN}]});
+        assert_eq!(with_entry(&list, conflist::entry(NETWORK, Path::new("/s")))["disableGC"], true);
+    }
+
+    #[test]
     fn a_file_that_cannot_be_written_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join(FILE)).unwrap();

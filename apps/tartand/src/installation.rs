@@ -217,10 +217,10 @@ impl Monitored for Installation {
             return;
         }
         if self.rereads_config
-            && let Err(error) = Config::load(tartan_api::VERSION)
+            && let Err(error) = crate::cluster::check_next_start()
         {
             let message = format!(
-                "the agent would not start again, and still runs with its previous settings: {error}"
+                "the agent would not start again, and still runs with its previous settings: {error:#}"
             );
             out.add(Code::ConfigurationInvalid, message);
         }

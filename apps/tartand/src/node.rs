@@ -58,7 +58,14 @@ pub struct Identity {
     pub machine: Fingerprint,
     /// True if the ID was already used on this machine since it booted. Any other agent with this ID is a clone.
     pub is_original: bool,
+    /// True if the host had `name` when it joined, and has another one now. It may be a clone.
+    pub is_renamed: bool,
 }
+
+/// Another agent holds the lock that the text names.
+#[derive(Debug, thiserror::Error)]
+#[error("another tartand runs on this node: it holds {0}; stop it first, or check it: tartan status")]
+pub(crate) struct AgentRuns(String);
 
 /// A lock that prevents a second agent from running on this node. Dropping it releases the lock.
 pub struct Lock {
@@ -70,11 +77,7 @@ impl Lock {
     /// Locks the state directory with a lock file, and the network namespace with an abstract socket. Fails if another
     /// agent holds one of the locks.
     pub fn take(state_dir: &Path) -> anyhow::Result<Lock> {
-        let taken = |what: String| {
-            anyhow!(
-                "another tartand runs on this node: it holds {what}; stop it first, or check it: tartan status"
-            )
-        };
+        let taken = |what: String| anyhow!(AgentRuns(what));
         fs::create_dir_all(state_dir)
             .with_context(|| format!("cannot create the state directory {}", state_dir.display()))?;
         let path = state_dir.join("tartand.lock");
@@ -185,7 +188,7 @@ impl Identity {
             return Identity::replace(state_dir, name, machine);
         }
         let is_original = is_same_boot && stored.machine.compare(fingerprint) == FingerprintMatch::Same;
-        Ok(Identity { id: stored.id, name, machine: fingerprint.clone(), is_original })
+        Ok(Identity { id: stored.id, name, machine: fingerprint.clone(), is_original, is_renamed: false })
     }
 
     /// Returns true if one of the machine's IDs has changed since this node's ID was last used.
@@ -226,7 +229,7 @@ impl Identity {
         save(&state_dir.join(ID), &StoredNode { id })?;
         save(&state_dir.join(MACHINE), &StoredMachine { id, machine: fingerprint.clone(), boot })?;
         info!("this machine is node {id} from now on");
-        Ok(Identity { id, name, machine: fingerprint, is_original: true })
+        Ok(Identity { id, name, machine: fingerprint, is_original: true, is_renamed: false })
     }
 }
 

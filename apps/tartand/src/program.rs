@@ -66,7 +66,7 @@ pub fn main(commit: &str) -> ExitCode {
         Err(refused) => return refused.exit(),
     };
     if config.only_validates {
-        return exit_code(config.check_files());
+        return exit_code(cluster::check_files(&config));
     }
     start_log(&config.log);
     match run(&config) {
@@ -122,7 +122,11 @@ fn run(config: &Config) -> anyhow::Result<End> {
     let machine = Machine::find(config.machine.clone());
     let backup = restore_state(config)?;
     let mut identity = Identity::load_or_make(&config.state_dir, config.node_name.clone(), &machine)?;
-    identity.name = node_name::find(config);
+    if !identity.has_changed_machine(&config.state_dir, &machine)
+        && let Some(name) = node_name::before_renaming(config)
+    {
+        identity = Identity { name, is_renamed: true, ..identity };
+    }
     let metrics = Arc::new(Metrics::new());
     let (inbox, events) = Inbox::new()?;
     // Start the userspace tunnel first, because its traffic is interrupted until it runs. A node that may be a clone
@@ -226,9 +230,9 @@ fn run(config: &Config) -> anyhow::Result<End> {
     info!(target: LOG, "node {} ({}) is listening on {}", identity.name, identity.id, config.socket().display());
     systemd::notify("READY=1");
     let outcome = agent.run(&signals, || {
-        let wrong = Config::load(tartan_api::VERSION).err();
+        let wrong = cluster::check_next_start().err();
         if let Some(refused) = &wrong {
-            error!(target: LOG, "not restarting, because the configuration is invalid: {refused}");
+            error!(target: LOG, "not restarting, because the configuration is invalid: {refused:#}");
         }
         wrong.is_none()
     });

@@ -15,6 +15,9 @@ use crate::{DockerHost, antispoof, egress, exposure, host_ports, masquerade, pla
 pub struct Ruleset {
     /// True if the tables are as this process wrote them. Otherwise they are rewritten, in one transaction.
     pub intact: bool,
+    /// True if the tables are not intact only because the host has changed, for example when Docker starts.
+    #[serde(skip)]
+    pub is_outdated: bool,
     /// The optional chains. `None` means that the agent does not know yet which it needs, and keeps the chains and the
     /// features' tables that the kernel has.
     pub parts: Option<Parts>,
@@ -165,6 +168,10 @@ impl fmt::Display for Ruleset {
         write!(f, "{}", if host_ports { " with host ports" } else { "" })?;
         self.features.iter().try_for_each(|table| write!(f, " with table {}", table.id.name))?;
         write!(f, "{}", if self.refuses_plain { " dropping unencrypted packets" } else { "" })?;
-        write!(f, "{}", if self.intact { "" } else { " modified by another program" })
+        match (self.intact, self.is_outdated) {
+            (true, _) => Ok(()),
+            (false, true) => write!(f, " from before a change of the host"),
+            (false, false) => write!(f, " modified by another program"),
+        }
     }
 }

@@ -91,7 +91,7 @@ impl KernelState {
         let is_deleted =
             |row: &Row| matches!(row, Row::Element(it) if had.features.iter().any(|old| old.id == it.table));
         self.rows.retain(|row| !is_deleted(row));
-        self.rows.insert(Row::Ruleset(Ruleset { intact: true, ..new }));
+        self.rows.insert(Row::Ruleset(Ruleset { intact: true, is_outdated: false, ..new }));
     }
 
     /// Creates an IPsec state or policy. The kernel rejects a duplicate key instead of replacing the object

@@ -155,6 +155,7 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
     }
     let mut rows = vec![Row::Ruleset(Ruleset {
         intact: true,
+        is_outdated: false,
         parts,
         refuses_plain: node.refuses_plain,
         features,

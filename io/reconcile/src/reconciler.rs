@@ -512,7 +512,9 @@ impl<S: Ord + Clone> Reconciler<S> {
                 self.fail(step, error.to_string());
                 self.refresh_link_sysctls(kernel, step);
             } else {
-                if self.externally_changed.contains(&key) {
+                let follows_host =
+                    matches!(step, Step::Change { from: Row::Ruleset(it), .. } if it.is_outdated);
+                if self.externally_changed.contains(&key) && !follows_host {
                     *self.counters.repairs.entry(key.table()).or_default() += 1;
                     // The kernel itself adds a link-local IPv6 address to a new link, so its removal is not logged.
                     let is_automatic = matches!(step, Step::Remove { row: Row::Address(row) }

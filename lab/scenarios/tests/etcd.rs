@@ -143,7 +143,9 @@ fn after_a_wipe_deleted_networks_stay_deleted_and_dead_nodes_can_be_removed() {
     let late = Pid::from_raw(lab.agent("n2"));
     kill(late, Signal::SIGSTOP).expect("the agent is there");
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("n1 has restored its entries", WAIT_TIMEOUT, || lab.etcd_keys("network/").len() == 2);
+    wait_until("n1 has restored the network and the blocks", WAIT_TIMEOUT, || {
+        lab.etcd_keys("network/").len() == 2
+    });
     lab.verb("n1", &["delete", "ClusterNetwork", "red"]).ok();
     assert!(lab.verb("n1", &["node", "leave", "n3"]).stderr.contains("may be alive"));
     kill(late, Signal::SIGCONT).expect("the agent is there");
@@ -171,7 +173,7 @@ fn after_a_wipe_deleted_networks_stay_deleted_and_dead_nodes_can_be_removed() {
 }
 
 #[test]
-fn idle_agent_that_was_down_during_a_wipe_reclaims_its_block() {
+fn idle_agent_that_was_down_during_a_wipe_keeps_its_block() {
     let lab = Lab::up("t-etcd-idle", &["--store", "etcd", "--nodes", "2", "--pods", "0"]);
     // Assign n2 a block that it would not choose itself. It then has two blocks, and releases the higher one.
     let id = lab.status("n2")["id"].as_str().expect("text").to_owned();
@@ -182,8 +184,8 @@ fn idle_agent_that_was_down_during_a_wipe_reclaims_its_block() {
     wait_until("n2 has released its original block", WAIT_TIMEOUT, || lab.blocks("n1", "n2") == given);
     lab.lab(&["fault", "add", "kill", "n2"]).ok();
     lab.lab(&["store", "wipe"]).ok();
-    wait_until("n1 has restored its entries", WAIT_TIMEOUT, || {
-        lab.etcd_keys("network/").len() == 1 && lab.etcd_keys("block/").len() == 1
+    wait_until("n1 has restored the network and the blocks", WAIT_TIMEOUT, || {
+        lab.etcd_keys("network/").len() == 1 && lab.etcd_keys("block/").len() == 2
     });
     lab.lab(&["fault", "clear"]).ok();
     lab.wait_until_healthy(&["n1", "n2"]);

@@ -91,6 +91,24 @@ fn pods_in_a_block_that_has_another_owner_are_disconnected() {
 }
 
 #[test]
+fn a_node_whose_name_has_another_owner_disconnects_its_pods() {
+    let lab = lab("t-saved-name", "etcd", "1");
+    add_pods(&lab, &["db@n1", "web@n1"]);
+    let ping = ["exec", "web", "--", "ping", "-c1", "-W1", &addresses(&lab, "db")[0].to_string()];
+    lab.end_agent("n1", Signal::SIGTERM);
+    let holder = serde_json::json!({"holder": "1".repeat(32), "term": 600_000}).to_string();
+    let lease = lab.etcdctl(&["lease", "grant", "600"]);
+    lab.etcdctl(&["put", "/tartan/holder/n1", &holder]);
+    lab.etcdctl(&["put", "/tartan/alive/n1", &holder, "--lease", lease.split(' ').nth(1).unwrap()]);
+    lab.lab(&["store", "stop"]).ok();
+    lab.start_agent("n1");
+    wait_until("n1 runs from its copy", WAIT_TIMEOUT, || has_condition(&lab, "n1", "RunsFromCopy"));
+    lab.lab(&ping).ok();
+    lab.lab(&["store", "start"]).ok();
+    wait_until("the pods are disconnected", WAIT_TIMEOUT, || lab.lab(&ping).code != 0);
+}
+
+#[test]
 fn a_copy_from_before_a_downgrade_is_ignored() {
     let Some(old) = previous_release::programs() else { return };
     let lab = lab("t-saved-old", "etcd", "1");
@@ -175,7 +193,7 @@ fn the_host_firewall_is_restored_without_an_agent() {
 {apiVersion: projectcalico.org/v3, kind: HostEndpoint, metadata: {name: n1}, spec: {node: n1, interfaceName: '*'}}
 ---
 {apiVersion: projectcalico.org/v3, kind: GlobalNetworkPolicy, metadata: {name: egress}, spec: {egress: [{action: Allow}]}}";
-    for store in ["sqlite", "gossip"] {
+    for (store, mode) in [("sqlite", "ro"), ("gossip", "rw")] {
         let lab = lab("t-saved-wall", store, "2");
         let address = lab.status("n1")["uplink"]["addresses"][0].as_str().unwrap().to_owned();
         let (address, _) = address.split_once('/').unwrap();
@@ -190,13 +208,30 @@ fn the_host_firewall_is_restored_without_an_agent() {
         assert!(is_open(6379), "{store}");
 
         add_typo(&lab, "n1");
-        let config = format!("TARTAN_CONFIG={}", lab.file("n1", "tartand.toml").display());
-        lab.on_node(
-            "n1",
-            &["env", &config, programs().join("tartand").to_str().unwrap(), "--restore-firewall"],
+        if store == "gossip" {
+            fs::write(lab.file("n1", "state/records.db"), "damaged".repeat(1000)).unwrap();
+            fs::remove_file(lab.file("n1", "state/records.db-wal")).unwrap();
+        }
+        let script = format!(
+            "mount --bind -o {mode} {state} {state} && TARTAN_CONFIG={} {} --restore-firewall",
+            lab.file("n1", "tartand.toml").display(),
+            programs().join("tartand").display(),
+            state = lab.file("n1", "state").display()
         );
+        lab.on_node("n1", &["unshare", "--mount", "sh", "-c", &script]);
         assert_eq!([6379, 22].map(is_open), [false, true], "{store}");
     }
+}
+
+#[test]
+fn a_member_without_a_link_gives_no_advice_about_its_peers() {
+    let lab = lab("t-saved-link", "gossip", "2");
+    lab.end_agent("n2", Signal::SIGKILL);
+    lab.on_node("n2", &["ip", "link", "set", "eth0", "down"]);
+    lab.on_node("n2", &["ip", "address", "flush", "eth0"]);
+    lab.start_agent("n2");
+    wait_until("n2 reports its link", WAIT_TIMEOUT, || has_condition(&lab, "n2", "NoUplink"));
+    assert!(!has_condition(&lab, "n2", "JoinWaits"));
 }
 
 #[test]

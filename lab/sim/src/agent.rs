@@ -111,6 +111,7 @@ impl TestAgent {
                 name: name.parse().expect("a name"),
                 machine: Fingerprint::default(),
                 is_original: true,
+                is_renamed: false,
             },
             cluster: cluster.clone(),
             folder,

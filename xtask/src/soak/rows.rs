@@ -110,8 +110,10 @@ const ROWS: &[Row] = &[
         .of("manual", "reverse_proxy")
         .with("TARTAN_ALL_CUTS", "1")
         .needs(kernels::run),
-    row("booted", "hosts that boot with systemd: a power cut with a late etcd, and the steps for firewalld and ufw")
-        .of(SOAK, "booted::"),
+    row("late-store", "three hosts with systemd lose power, and etcd's host boots 80 s late")
+        .of(SOAK, "booted::power_cut_with_a_late_store"),
+    row("firewall-steps", "the printed steps for the real firewalld and ufw, and then `join`")
+        .of(SOAK, "booted::the_printed_firewall_steps_let_a_host_join"),
     row("hails", "100 bursts of 12 random faults on a node, routed and bridged: everything is repaired")
         .of("drills", "bursts_of_random_damage")
         .with("TARTAN_HAILS", "100"),

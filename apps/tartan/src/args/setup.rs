@@ -42,6 +42,9 @@ pub(crate) struct Init {
     /// Do not ask for confirmation if a pool overlaps a route on this machine
     #[arg(short, long)]
     pub(crate) yes: bool,
+    /// Open firewalld or ufw for Tartan without asking
+    #[arg(long)]
+    pub(crate) open_firewall: bool,
     #[command(flatten)]
     pub(crate) places: SetupPaths,
 }
@@ -75,8 +78,8 @@ pub(crate) struct Join {
     #[arg(long, value_name = "TEXT", requires = "store")]
     pub(crate) etcd_ca_text: Option<String>,
     /// Open firewalld or ufw for Tartan without asking
-    #[arg(long, short, requires = "store")]
-    pub(crate) yes: bool,
+    #[arg(long, requires = "store")]
+    pub(crate) open_firewall: bool,
     #[command(flatten)]
     pub(crate) places: SetupPaths,
 }

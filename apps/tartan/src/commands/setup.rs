@@ -82,11 +82,11 @@ struct Host {
 }
 
 impl Host {
-    fn find(shared: &Shared, yes: bool) -> Host {
-        let prompt = Prompt::new(yes);
+    fn find(shared: &Shared, prompt: Prompt, may_open_firewall: bool) -> Host {
         Host {
             prompt,
-            firewall: FirewallManager::find(Path::new("/"), prompt).filter(|_| shared.lab.is_none()),
+            firewall: FirewallManager::find(Path::new("/"), prompt, may_open_firewall)
+                .filter(|_| shared.lab.is_none()),
         }
     }
 
@@ -141,7 +141,7 @@ pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
         Err(error) if is_unsettled(&error) => done.warnings.push(format!("{error:#}")),
         answer => answer?,
     }
-    finish(shared, &agent, &args.places, Host::find(shared, args.yes), done)
+    finish(shared, &agent, &args.places, Host::find(shared, Prompt::new(args.yes), args.open_firewall), done)
 }
 
 fn is_unsettled(error: &anyhow::Error) -> bool {
@@ -174,7 +174,7 @@ pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
         };
     };
     let agent = Agent::Socket(shared.socket()?);
-    let mut host = Host::find(shared, args.yes);
+    let mut host = Host::find(shared, Prompt::new(false), args.open_firewall);
     if let Some(machines) = mesh_join::machines(&store) {
         mesh_join::require_password(&config.password_file()?)?;
         // Members must be able to connect to this node before it can read the mesh's state.

@@ -10,18 +10,17 @@ use crate::output::{say, say_part};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Prompt {
     is_active: bool,
-    yes: bool,
 }
 
 impl Prompt {
     /// Creates a prompt. `yes` is the value of the `--yes` flag.
     pub(crate) fn new(yes: bool) -> Prompt {
-        Prompt { yes, is_active: !yes && io::stdin().is_terminal() && io::stderr().is_terminal() }
+        Prompt { is_active: !yes && io::stdin().is_terminal() && io::stderr().is_terminal() }
     }
 
-    /// Offers an optional change. Returns true with `--yes`, or if the user agrees in a terminal.
+    /// Offers an optional change. Returns true only if the user agrees in a terminal.
     pub(crate) fn offer(self, change: &str) -> bool {
-        self.yes || self.is_active && self.confirm(|| Some(change.into())).is_ok()
+        self.is_active && self.confirm(|| Some(change.into())).is_ok()
     }
 
     /// Prints the text that `consequence` returns, and asks the user to confirm. Does nothing if it returns `None` or the

@@ -41,6 +41,7 @@ pub use leave::LeaveRequest;
 pub(crate) use offline::last_world;
 pub use saved::{Owner, SavedCopy};
 pub use start::start;
+pub(crate) use start::{check_files, check_next_start};
 
 use crate::installation::Installation;
 use crate::state::{NodeState, time_of_millis, unix_millis};
@@ -261,6 +262,11 @@ impl ClusterSync {
     /// Returns true while the agent runs from the node's copy of the store.
     pub(crate) fn is_from_copy(&self) -> bool {
         self.from_copy.is_some()
+    }
+
+    /// Returns true while the Kubernetes API answers, but the agent has not read everything that its copy lacks.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.is_from_copy() && self.connection.is_ok() && self.backend.reports_own_pods()
     }
 
     /// Returns true, once, if the pods' addresses turn out to belong to another node.

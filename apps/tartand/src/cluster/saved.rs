@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -18,6 +18,7 @@ use tartan_store::{CopyChanges, CopyFile, Entry, Revision};
 use tracing::warn;
 
 use crate::cluster::entry::encode;
+use crate::config::StoreUrl;
 use crate::reply::error_chain;
 use crate::state::unix_millis;
 
@@ -57,7 +58,8 @@ pub struct SavedCopy(Option<Arc<Shared>>);
 struct Shared {
     folder: PathBuf,
     file: CopyFile,
-    /// False if the machine may be a clone, whose addresses the original still uses.
+    owner: Owner,
+    /// False if the machine may be a clone, whose addresses the original still uses, or if etcd's address has changed.
     is_trusted: bool,
     queue: Mutex<Queue>,
     changed: Condvar,
@@ -67,7 +69,8 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     changes: CopyChanges,
-    has_changes: bool,
+    /// The time of the first change that is not synced to the disk.
+    unsynced_since: Option<Instant>,
     is_urgent: bool,
     is_closed: bool,
     failure: Option<String>,
@@ -87,17 +90,31 @@ impl SavedCopy {
             warn!("ignoring this node's copy of the store: {error:#}");
             None
         });
-        let file = match found.filter(|(_, old)| (old.id, &old.store) == (owner.id, &owner.store)) {
-            Some((file, _)) => file,
+        let cluster = |owner: &Owner| (owner.id, StoreUrl::without_servers(&owner.store));
+        let (file, store) = match found.filter(|(_, old)| cluster(old) == cluster(owner)) {
+            Some((file, old)) => (file, old.store),
             None => {
                 remove(state_dir);
-                CopyFile::open(&state_dir.join(FILES[0]))?
+                (CopyFile::open(&state_dir.join(FILES[0]))?, owner.store.clone())
             }
         };
-        let mut queue = Queue { has_changes: true, is_urgent: true, ..Queue::default() };
-        queue.changes.writes.insert(OWNER.into(), Some((encode(owner), Revision(0))));
+        // The entries belong to the previous address until the new one has been listed.
+        let is_trusted = is_trusted && store == owner.store;
+        let mut queue = Queue { unsynced_since: Some(Instant::now()), is_urgent: true, ..Queue::default() };
+        queue
+            .changes
+            .writes
+            .insert(OWNER.into(), Some((encode(&Owner { store, ..owner.clone() }), Revision(0))));
         let (queue, changed, thread) = (Mutex::new(queue), Condvar::new(), Mutex::default());
-        let shared = Arc::new(Shared { folder: state_dir.into(), file, is_trusted, queue, changed, thread });
+        let shared = Arc::new(Shared {
+            folder: state_dir.into(),
+            file,
+            owner: owner.clone(),
+            is_trusted,
+            queue,
+            changed,
+            thread,
+        });
         let writer = shared.clone();
         let thread = thread::Builder::new().name("store-copy".into()).spawn(move || writer.run())?;
         *shared.thread.lock() = Some(thread);
@@ -117,7 +134,9 @@ impl SavedCopy {
 
     /// Replaces all entries below a prefix. Their keys lack the prefix.
     pub(super) fn replace(&self, prefix: &str, entries: impl IntoIterator<Item = Entry>) {
+        let Some(shared) = &self.0 else { return };
         self.edit(Urgency::Now, |changes| {
+            changes.writes.insert(OWNER.into(), Some((encode(&shared.owner), Revision(0))));
             changes.cleared.insert(prefix.into());
             changes.writes.retain(|key, _| !key.starts_with(prefix));
             for Entry { key, value, revision } in entries {
@@ -144,9 +163,10 @@ impl SavedCopy {
         edit(&mut queue.changes);
         queue.changes.writes.insert(SAVED_AT.into(), Some((Vec::new(), Revision(unix_millis()))));
         queue.is_urgent |= urgency == Urgency::Now;
-        if !std::mem::replace(&mut queue.has_changes, true) || queue.is_urgent {
+        if queue.unsynced_since.is_none() || queue.is_urgent {
             shared.changed.notify_one();
         }
+        queue.unsynced_since.get_or_insert_with(Instant::now);
     }
 
     /// Returns the error of the last write, until one succeeds.
@@ -178,24 +198,25 @@ impl Shared {
     fn run(&self) {
         let mut queue = self.queue.lock();
         loop {
-            self.changed.wait_while(&mut queue, |it| !it.has_changes && !it.is_closed);
+            self.changed.wait_while(&mut queue, |it| it.unsynced_since.is_none() && !it.is_closed);
+            let Some(since) = queue.unsynced_since else { return };
             let may_wait = |it: &mut Queue| (!it.is_urgent || it.failure.is_some()) && !it.is_closed;
-            self.changed.wait_while_for(&mut queue, may_wait, SYNC_DELAY);
+            self.changed.wait_while_until(&mut queue, may_wait, since + SYNC_DELAY);
             let is_last = queue.is_closed;
-            if queue.has_changes {
-                self.write(&mut queue);
-            }
+            self.write(&mut queue, is_last || since.elapsed() >= SYNC_DELAY);
             if is_last {
                 return;
             }
         }
     }
 
-    /// An urgent change is synced by the next write, so that its sync does not compete with the store's.
-    fn write(&self, queue: &mut MutexGuard<'_, Queue>) {
-        let syncs = !std::mem::take(&mut queue.is_urgent) || queue.is_closed;
+    /// An urgent change is synced later, so that its sync does not compete with the store's.
+    fn write(&self, queue: &mut MutexGuard<'_, Queue>, syncs: bool) {
+        queue.is_urgent = false;
         let mut changes = std::mem::take(&mut queue.changes);
-        queue.has_changes = !syncs;
+        if syncs {
+            queue.unsynced_since = None;
+        }
         let outcome = MutexGuard::unlocked(queue, || {
             self.file.write(&changes)?;
             if syncs { self.file.sync() } else { Ok(()) }
@@ -210,7 +231,7 @@ impl Shared {
             changes.cleared.extend(later.cleared);
             changes.writes.extend(later.writes);
             queue.changes = changes;
-            queue.has_changes = true;
+            queue.unsynced_since.get_or_insert_with(Instant::now);
         }
         queue.failure = failure;
     }
@@ -254,6 +275,26 @@ mod tests {
         copy.write([("e/0".into(), None)], Urgency::Later);
         copy.close();
         folder
+    }
+
+    #[test]
+    fn a_new_address_of_etcd_keeps_the_entries_but_is_trusted_only_after_a_listing() {
+        let folder = tempfile::tempdir().unwrap();
+        let start = |store: &str, lists: bool| {
+            let copy = SavedCopy::open(folder.path(), &owner(store), true);
+            let found = (copy.list("e/").len(), copy.saved_ms().is_some());
+            if lists {
+                copy.replace("e/", [Entry { key: "a".into(), value: Vec::new(), revision: Revision(1) }]);
+            }
+            copy.close();
+            found
+        };
+        start("etcd://old:2379/tartan", true);
+        assert_eq!(start("etcd://new:2379/tartan", false), (1, false));
+        assert_eq!(start("etcd://old:2379/tartan", false), (1, true));
+        assert_eq!(start("etcd://new:2379/tartan", true), (1, false));
+        assert_eq!(start("etcd://new:2379/tartan", false), (1, true));
+        assert_eq!(start("etcd://new:2379/other", false), (0, false));
     }
 
     fn count(folder: &Path, owner: &Owner) -> Option<usize> {

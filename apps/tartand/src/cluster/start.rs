@@ -32,6 +32,23 @@ pub fn start(
     Ok(backend)
 }
 
+/// Checks the certificates and the password that the backend needs to start.
+pub(crate) fn check_files(config: &Config) -> anyhow::Result<()> {
+    if let StoreUrl::Etcd(url) = &config.store {
+        tartan_store_etcd::Etcd::open(url.clone(), &config.etcd.files())?;
+    }
+    #[cfg(feature = "kubernetes")]
+    if let StoreUrl::Kubernetes(Some(file)) = &config.store {
+        tartan_store_kube::KubeClient::open(&tartan_store_kube::KubeConfig::File(file.clone()))?;
+    }
+    Ok(())
+}
+
+/// Reads this process's configuration again, and checks it as `--validate` does.
+pub(crate) fn check_next_start() -> anyhow::Result<()> {
+    check_files(&Config::load(tartan_api::VERSION).map_err(|error| anyhow::anyhow!("{error}"))?)
+}
+
 fn join(
     identity: &Identity,
     config: &Config,

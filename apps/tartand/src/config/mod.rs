@@ -358,18 +358,6 @@ impl Config {
         given.or_else(|| text.lines().find_map(in_line)).unwrap_or_else(|| STATE_DIR.into())
     }
 
-    /// Checks the certificates and the password that the agent needs to start.
-    pub(crate) fn check_files(&self) -> anyhow::Result<()> {
-        if let StoreUrl::Etcd(url) = &self.store {
-            tartan_store_etcd::Etcd::open(url.clone(), &self.etcd.files())?;
-        }
-        #[cfg(feature = "kubernetes")]
-        if let StoreUrl::Kubernetes(Some(file)) = &self.store {
-            tartan_store_kube::KubeClient::open(&tartan_store_kube::KubeConfig::File(file.clone()))?;
-        }
-        Ok(())
-    }
-
     pub fn socket(&self) -> PathBuf {
         self.run_dir.join("tartand.sock")
     }

@@ -54,6 +54,14 @@ impl StoreUrl {
             })
     }
 
+    /// Returns a store's URL without the addresses of etcd's servers, which can change while the cluster stays the same.
+    pub(crate) fn without_servers(url: &str) -> String {
+        match url.strip_prefix("etcd://") {
+            Some(rest) => format!("etcd:///{}", rest.split_once('/').unwrap_or_default().1),
+            None => url.into(),
+        }
+    }
+
     /// Adds the kubeconfig to the store `kubernetes`. Fails if a kubeconfig is given for any other store.
     pub fn with_kubeconfig(self, kubeconfig: Option<PathBuf>) -> Result<StoreUrl, String> {
         match (self, kubeconfig) {

@@ -117,6 +117,7 @@ fn start(folder: &Path) -> (Agent<Kernel>, Inbox, tartan_rpc::Serving) {
             name: "n1".parse().unwrap(),
             machine: Fingerprint::default(),
             is_original: true,
+            is_renamed: false,
         },
         uplink: UplinkConfig {
             interface: UplinkChoice::Named(link("up0")),

@@ -60,7 +60,10 @@ impl UserChains {
                 continue;
             }
             match correct(nft, family) {
-                Ok(()) => *is_in_place = Some(true),
+                Ok(()) => {
+                    tracing::info!("made Docker's firewall accept {family} pod traffic");
+                    *is_in_place = Some(true);
+                }
                 Err(refused) => {
                     tracing::warn!("cannot make Docker's firewall accept {family} pod traffic: {refused}")
                 }

@@ -147,11 +147,13 @@ impl Ruleset {
     /// Reads the ruleset and its set elements as rows. Returns no rows if none of the tables exists.
     pub(crate) fn read(&mut self) -> Result<Vec<Row>, KernelError> {
         let Some(seen) = self.tables.fingerprint()? else { return Ok(Vec::new()) };
-        let is_intact = self.tables.written == Some(seen)
+        let is_untouched = self.tables.written == Some(seen);
+        let is_intact = is_untouched
             && self.read_docker()? == (self.docker, self.docker_host.clone())
             && self.read_forwarding()? == self.forwarding
             && self.due_drops()?.iter().all(|family| self.tried_drops.contains(family));
         let mut row = if is_intact { self.row.clone() } else { self.read_row()? };
+        row.is_outdated = is_untouched && !is_intact;
         if is_intact && self.tables.has_undeclared()? {
             // The placeholder makes the row differ from the desired one, so the next write deletes the previous agent's tables.
             row.features.push(Table { id: TableId::inet("tartan.*"), sets: Vec::new(), chains: Vec::new() });

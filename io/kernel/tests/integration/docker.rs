@@ -27,6 +27,7 @@ fn repair(kernel: &mut Kernel, what: &str) {
     assert!(kernel.poll_events().ruleset_stale, "no notification for {what}");
     let damaged = found(kernel);
     assert_ne!(damaged, ruleset(), "{what} was not detected");
+    assert!(matches!(&damaged, Row::Ruleset(it) if it.is_outdated), "{what} was blamed on Tartan's tables");
     apply_ok(kernel, &[change(&damaged, &ruleset())]);
     kernel.poll_events();
     assert_eq!(found(kernel), ruleset(), "{what} was not repaired");

@@ -37,8 +37,8 @@ fn speed_compared_with_another_build() {
     println!("|---|---|---|---|---|");
     let [start_time, start_cpu] = start(&builds);
     let rows = [
-        ("CNI ADD", "ms", add(&builds)),
-        ("policy change, until it is enforced", "ms", policy_change(&builds)),
+        ("CNI ADD", "ms", add(|options| labs(&builds, options))),
+        ("policy change, until it is enforced", "ms", policy_change(|options| labs(&builds, options))),
         ("start with 5,000 peers", "s", start_time),
         ("start with 5,000 peers, CPU time", "s", start_cpu),
         ("sleeve, time for a gigabyte", "s", stream(&builds, "--set attachment=routed")),
@@ -67,7 +67,7 @@ fn speed_compared_with_another_build() {
     assert!(slower.is_empty(), "{slower:?}");
 }
 
-fn labs(builds: &Builds, options: &str) -> [Lab; 3] {
+pub(crate) fn labs(builds: &Builds, options: &str) -> [Lab; 3] {
     let options: Vec<&str> = options.split(' ').collect();
     std::array::from_fn(|at| Lab::by(&builds[at], &format!("bench-{at}"), &options))
 }
@@ -91,8 +91,8 @@ fn medians<const N: usize>(mut measure: impl FnMut(usize) -> [f64; N]) -> [[f64;
 }
 
 /// Measures CNI ADD in milliseconds. Each round adds 50 pods sequentially, and takes the median time.
-fn add(builds: &Builds) -> [f64; 3] {
-    let labs = labs(builds, "--nodes 1 --pods 0 --family dual --set attachment=routed");
+pub(crate) fn add(labs: impl Fn(&str) -> [Lab; 3]) -> [f64; 3] {
+    let labs = labs("--nodes 1 --pods 0 --family dual --set attachment=routed");
     let mut nodes = labs.each_ref().map(|lab| Node::new(lab, "n1", lab.programs(), 0));
     medians(|at| {
         nodes[at].add_and_delete(&labs[at]);
@@ -103,8 +103,8 @@ fn add(builds: &Builds) -> [f64; 3] {
 
 /// Measures policy changes in milliseconds. Each round changes the allowed client of 20 policies ten times, and takes the
 /// median time of `apply --wait`.
-fn policy_change(builds: &Builds) -> [f64; 3] {
-    let labs = labs(builds, "--preset canal --nodes 1 --pods 0 --family dual");
+pub(crate) fn policy_change(labs: impl Fn(&str) -> [Lab; 3]) -> [f64; 3] {
+    let labs = labs("--preset canal --nodes 1 --pods 0 --family dual");
     let apps: Vec<String> = (0..20).map(|number| format!("app{number}")).collect();
     let files = labs.each_ref().map(|lab| {
         apps.iter().for_each(|app| policies::add_pods(lab, &[&format!("{app}@n1")]));

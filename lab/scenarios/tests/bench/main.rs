@@ -14,6 +14,7 @@ mod handshakes;
 mod large_mesh;
 mod members;
 mod plugin_times;
+mod saving;
 #[path = "../envoy/service_mesh.rs"]
 #[allow(dead_code, reason = "most of the module is used only by the Envoy tests")]
 mod service_mesh;

@@ -74,9 +74,9 @@ fn power_cut_with_a_late_store() {
     let start = Instant::now();
     let mut hosts =
         BootedHosts::install(&["systemd-networkd etcd", "NetworkManager firewalld", "networking"]);
-    hosts.run("n1", "tartan init --yes --preset canal --store etcd://192.0.2.1");
+    hosts.run("n1", "tartan init --preset canal --store etcd://192.0.2.1");
     for host in HOSTS {
-        hosts.run(host, "tartan join --yes etcd://192.0.2.1");
+        hosts.run(host, "tartan join --open-firewall etcd://192.0.2.1");
         hosts.run(host, &format!("tartan node label {host} role=node\n{SERVERS}"));
         hosts.wait_for(host, "docker network inspect tartan");
     }
@@ -132,6 +132,15 @@ fn power_cut_with_a_late_store() {
             drop(hosts.run(host, "if journalctl -b -u tartand | grep 'another program'; then exit 1; fi"))
         });
 
+        // The package's patterns match Tartan's interfaces, and not an administrator's.
+        hosts.run(
+            "n1",
+            r"printf '[Match]\nName=td*\n' >/etc/systemd/network/50-own.network; networkctl reload",
+        );
+        hosts.run("n1", "ip link add td0 type veth peer name td0123456789abc");
+        hosts.wait_for("n1", "networkctl status td0 | grep 50-own");
+        hosts.run("n1", "sleep 1; networkctl list td0123456789abc | grep unmanaged");
+
         // A typo fails the reload, and leaves the host closed although no agent starts.
         hosts.run("n3", "echo 'log_level = \"debug\"' >>/etc/tartan/tartand.toml");
         assert_ne!(hosts.attempt("n3", "systemctl reload tartand").code, 0);
@@ -157,7 +166,7 @@ fn the_printed_firewall_steps_let_a_host_join() {
     const PASSWORD: &str = "/etc/tartan/secrets/encryption/password";
     let start = Instant::now();
     let hosts = BootedHosts::install(&["systemd-networkd", "NetworkManager firewalld", "networking ufw"]);
-    hosts.run("n1", &format!("tartan init --yes --preset weave; cp {PASSWORD} /site"));
+    hosts.run("n1", &format!("tartan init --preset weave; cp {PASSWORD} /site"));
     hosts.wait_for("n1", "docker run -d --network tartan --name web busybox httpd -f -h /etc");
     hosts.run("n3", "ufw --force enable");
     for (host, list) in [("n2", "firewall-cmd --list-all-zones"), ("n3", "ufw status")] {
@@ -168,7 +177,7 @@ fn the_printed_firewall_steps_let_a_host_join() {
             let joined = hosts.attempt(host, "tartan join 192.0.2.1");
             assert!(round > 0 || hosts.run(host, list) == rules, "the firewall was changed without consent");
             let output = format!("{}{}", joined.stdout, joined.stderr);
-            let Some((_, steps)) = output.split_once("with --yes, or run: ") else {
+            let Some((_, steps)) = output.split_once("with --open-firewall, or run: ") else {
                 assert!(round > 0 && joined.code == 0, "{joined:?}");
                 break;
             };

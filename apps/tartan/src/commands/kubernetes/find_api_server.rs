@@ -63,9 +63,25 @@ fn address(kubeconfig: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn the_files_of_talos_and_microk8s_are_found() {
+        for name in ["kubeconfig-kubelet", "kubelet.config"] {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path();
+            fs::write(path.join(name), "clusters: [{cluster: {server: 'https://127.0.0.1:7445'}}]").unwrap();
+            find_api_server(&FindApiServer { folder: path.into(), copy_from: None, state_dir: path.into() })
+                .unwrap();
+            assert_eq!(fs::read_to_string(path.join(OF_KUBELET)).unwrap(), "127.0.0.1:7445");
+        }
+    }
+
     #[test]
     fn port_defaults_to_443() {
-        let of = |server: &str| super::address(&format!("clusters: [{{cluster: {{server: '{server}'}}}}]"));
+        let of = |server: &str| address(&format!("clusters: [{{cluster: {{server: '{server}'}}}}]"));
         let found =
             ["https://192.0.2.1:6443", "https://[fd00::1]/", "https://api.example.com", "http://a"].map(of);
         assert_eq!(

@@ -43,7 +43,7 @@ pub(super) struct FirewallManager {
 }
 
 impl FirewallManager {
-    pub(super) fn find(root: &Path, prompt: Prompt) -> Option<FirewallManager> {
+    pub(super) fn find(root: &Path, prompt: Prompt, has_consent: bool) -> Option<FirewallManager> {
         let ufw = fs::read_to_string(root.join("etc/ufw/ufw.conf")).unwrap_or_default();
         let kind = if ufw.lines().any(|line| line.trim() == "ENABLED=yes") {
             Kind::Ufw
@@ -52,7 +52,7 @@ impl FirewallManager {
         } else {
             return None;
         };
-        Some(FirewallManager { kind, root: root.into(), prompt, consent: None })
+        Some(FirewallManager { kind, root: root.into(), prompt, consent: has_consent.then_some(true) })
     }
 
     /// Runs the missing steps if the user consents. Otherwise returns a warning that lists them.
@@ -74,7 +74,7 @@ impl FirewallManager {
         if !*self.consent.get_or_insert_with(|| self.prompt.offer(&question)) {
             let steps = steps.join(" && ");
             return Ok(Some(format!(
-                "{name} may block Tartan's traffic; repeat this command with --yes, or run: {steps}"
+                "{name} may block Tartan's traffic; repeat this command with --open-firewall, or run: {steps}"
             )));
         }
         for step in steps {

@@ -55,7 +55,10 @@ pub(super) fn enable_socket(root: &Path, prompt: Prompt) -> Result<bool> {
                    this command again";
     let question =
         "Network policies need the labels of podman's containers, so podman.socket will be enabled.";
-    anyhow::ensure!(prompt.confirm(|| Some(question.into())).is_ok(), failure);
+    anyhow::ensure!(
+        prompt.confirm(|| Some(question.into())).is_ok(),
+        "podman.socket stays disabled, so the setup is incomplete"
+    );
     let mut enable = Command::new("systemctl");
     subprocess::output(enable.args(["enable", "--now", "podman.socket"]), &[], "systemctl")
         .context(failure)?;

@@ -54,6 +54,7 @@ impl Node {
                 name: name.parse().unwrap(),
                 machine: Fingerprint::default(),
                 is_original: true,
+                is_renamed: false,
             },
             key: credentials::identity(folder.path()).unwrap(),
             port: address.port(),

@@ -336,6 +336,7 @@ mod tests {
             name: "n1".parse().unwrap(),
             machine: Fingerprint::default(),
             is_original: true,
+            is_renamed: false,
         })
     }
 

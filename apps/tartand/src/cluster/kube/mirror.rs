@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde_json::Value;
+use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_store::{Entry, Revision};
 use tartan_store_kube::{Event, KubeClient, RawValue, Report, Resource};
 
@@ -25,8 +26,10 @@ pub(super) struct Mirror {
 }
 
 impl Mirror {
-    pub(super) fn new(copy: SavedCopy, events: EventSink, is_reachable: bool) -> Mirror {
-        let saved_ms = copy.saved_ms().filter(|_| !is_reachable);
+    /// The copy is used if the API server is unreachable. After a boot, a host firewall does not wait for the server either.
+    pub(super) fn new(copy: SavedCopy, events: EventSink, is_reachable: bool, has_booted: bool) -> Mirror {
+        let saved_ms =
+            copy.saved_ms().filter(|_| !is_reachable || has_booted && may_have_host_firewall(&copy));
         if saved_ms.is_some() {
             events.put(ClusterEvent::FromCopy(saved_ms));
         }
@@ -46,7 +49,7 @@ impl Mirror {
     }
 
     fn watch_raw(&self, client: &KubeClient, part: &'static str, resource: Resource, mut report: Report) {
-        let prefix = format!("watch/{part}/");
+        let prefix = prefix_of(part);
         let known = self.replay(part, &prefix, &mut report);
         let (mirror, watched) = (self.clone(), resource.clone());
         let mut saver =
@@ -91,6 +94,16 @@ impl Mirror {
             self.events.put(ClusterEvent::FromCopy(None));
         }
     }
+}
+
+fn may_have_host_firewall(copy: &SavedCopy) -> bool {
+    let kinds = [PolicyObjectKind::HostEndpoint, PolicyObjectKind::KubeControllersConfiguration];
+    let mut parts = kinds.into_iter().flat_map(|kind| ObjectKind::from(kind).words());
+    parts.any(|part| copy.list(&prefix_of(part)).iter().any(|entry| entry.key != COMPLETE))
+}
+
+fn prefix_of(part: &str) -> String {
+    format!("watch/{part}/")
 }
 
 /// Saves the objects of one watch.
@@ -160,5 +173,34 @@ impl Saver {
             }
         }
         encode(&pod)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::Owner;
+
+    #[test]
+    fn after_a_boot_only_a_host_firewall_starts_from_the_copy_although_the_server_answers() {
+        let folder = tempfile::tempdir().unwrap();
+        let (id, name) = (tartan_model::NodeId::from_bytes([1; 16]), "n1".parse().unwrap());
+        let owner =
+            Owner { id, name, store: "k".into(), labels: BTreeMap::new(), mesh_port: "1".parse().unwrap() };
+        for (part, expected) in [("networkpolicy", false), ("hostendpoints", true)] {
+            let copy = SavedCopy::open(folder.path(), &owner, true);
+            copy.replace(
+                &prefix_of(part),
+                [Entry { key: "a".into(), value: Vec::new(), revision: Revision(0) }],
+            );
+            copy.close();
+            let uses_copy = |has_booted| {
+                Mirror::new(copy.clone(), EventSink::new(|_| true), true, has_booted)
+                    .unconfirmed
+                    .lock()
+                    .is_some()
+            };
+            assert_eq!([true, false].map(uses_copy), [expected, false], "{part}");
+        }
     }
 }

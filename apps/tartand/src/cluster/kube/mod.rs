@@ -101,7 +101,7 @@ impl KubeCluster {
                 false
             }
         };
-        let mirror = mirror::Mirror::new(copy, events.clone(), is_registered);
+        let mirror = mirror::Mirror::new(copy, events.clone(), is_registered, !identity.is_original);
         let connection = Arc::new(Connection::new(events));
         let (writes, commands) = channel();
         let writer = Writer::new(identity.clone(), client.clone(), connection.clone());

@@ -322,7 +322,7 @@ mod tests {
     /// Returns the empty state of the agent on node `n1`.
     fn nodes() -> Nodes {
         let (name, machine) = ("n1".parse().unwrap(), Fingerprint::default());
-        Nodes::new(Identity { id: OWN, name, machine, is_original: true })
+        Nodes::new(Identity { id: OWN, name, machine, is_original: true, is_renamed: false })
     }
 
     /// Returns a NodeState that was created in `year`.

@@ -700,9 +700,9 @@ mod tests {
     /// Returns the reader of the agent on node `n1`, and the channel of tasks for its writer.
     fn reader(events: EventSink) -> (SharedReader, Receiver<Write>) {
         let (name, machine) = ("n1".parse().unwrap(), Fingerprint::default());
-        let identity = Identity { id: ID, name, machine, is_original: true };
+        let identity = Identity { id: ID, name, machine, is_original: true, is_renamed: false };
         let (writes, tasks) = channel();
-        let mirror = Mirror::new(crate::cluster::SavedCopy::default(), events.clone(), true);
+        let mirror = Mirror::new(crate::cluster::SavedCopy::default(), events.clone(), true, false);
         (
             SharedReader::new(&identity, BTreeMap::new(), Arc::new(Connection::new(events)), writes, mirror),
             tasks,

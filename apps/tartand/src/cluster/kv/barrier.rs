@@ -129,6 +129,7 @@ mod tests {
             name: format!("n{number}").parse().unwrap(),
             machine: Fingerprint::default(),
             is_original: true,
+            is_renamed: false,
         };
         let open = || -> Arc<dyn Store> { Arc::new(Sqlite::open(file).unwrap()) };
         let stores = Stores { store: open(), watched: open(), servers: Vec::new() };

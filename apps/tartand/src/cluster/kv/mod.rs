@@ -202,6 +202,7 @@ impl ClusterBackend for KvCluster {
         edits: Vec<Edit>,
         is_remembered: IsRemembered<'_>,
     ) -> Result<Vec<Option<Action>>, Failure> {
+        refill::check_none_runs(self.store.as_ref()).map_err(store_failure)?;
         self.changes.write(self.store.as_ref(), &edits, is_remembered)
     }
 

@@ -151,6 +151,7 @@ mod tests {
             name: "n1".parse().unwrap(),
             machine: Fingerprint::default(),
             is_original: true,
+            is_renamed: false,
         };
         let ((report, events), (writes, commands)) = (channel(), channel());
         let sink = EventSink::new(move |event| report.send(event).is_ok());

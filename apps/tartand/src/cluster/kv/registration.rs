@@ -83,7 +83,8 @@ fn find_copies(identity: &Identity, store: &dyn Store) -> Result<Result<Found, I
     let is_elsewhere = |claim: Claim| claim.machine.compare(&identity.machine) != FingerprintMatch::Same;
     let is_elsewhere = claim.as_ref().and_then(read).is_some_and(is_elsewhere);
     let suspects = || -> Result<Vec<Lease>, StoreError> {
-        let is_suspect = |lease: &Lease| is_elsewhere || lease.name != identity.name.as_str();
+        let may_be_clone = is_elsewhere || identity.is_renamed && !identity.is_original;
+        let is_suspect = |lease: &Lease| may_be_clone || lease.name != identity.name.as_str();
         Ok(living_leases(identity.id, store)?.into_iter().filter(is_suspect).collect())
     };
     let copies = suspects()?;
@@ -221,7 +222,7 @@ mod tests {
     fn identity(name: &str, system: &str) -> Identity {
         let machine = serde_json::json!({"system": system, "product": "the same"});
         let machine = serde_json::from_value(machine).unwrap();
-        Identity { id: ID, name: name.parse().unwrap(), machine, is_original: false }
+        Identity { id: ID, name: name.parse().unwrap(), machine, is_original: false, is_renamed: false }
     }
 
     fn store(folder: &tempfile::TempDir) -> Sqlite {
@@ -255,6 +256,8 @@ mod tests {
         let stop = Arc::new(AtomicBool::new(false));
         let original = living_agent(store(&folder), "n1", &stop);
         assert!(is_taken(register(&identity("n2", "b"), &ours, false)));
+        // Only the host name of this clone differs.
+        assert!(is_taken(register(&Identity { is_renamed: true, ..identity("n1", "a") }, &ours, false)));
         stop.store(true, Ordering::Relaxed);
         assert!(!original.join().unwrap(), "the original keeps its name");
         // The agent is down and the machine's OS was reinstalled. The old lease expires, and the node keeps its ID.

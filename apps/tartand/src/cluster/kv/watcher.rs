@@ -81,6 +81,7 @@ impl Watcher {
         self.saved = mirror::load(&self.copy);
         if let Some(saved) = &self.saved {
             self.refill.note_listing(saved);
+            self.refill.may_have_moved = self.copy.saved_ms().is_none();
         }
         if self.registered.try_recv().is_err()
             && (self.report_saved().is_break() || self.registered.recv().is_err())

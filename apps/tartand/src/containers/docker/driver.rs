@@ -171,9 +171,16 @@ impl Driver {
                 |reply| Event::Pod(PodRequest::Reserve { wanted: Reservation { pool, address }, reply });
             self.shared.inbox.request(time_left(until), make)
         };
-        // The previous address may belong to another node by now.
-        let returned = previous.filter(|_| asked.address.is_none()).and_then(|it| reserve(Some(it)).ok());
-        match returned.map_or_else(|| reserve(asked.address), Ok) {
+        let reserved = match previous.filter(|_| asked.address.is_none()) {
+            // Another container's request may have taken the address, until its `Join` is refused.
+            Some(previous) if has_reserved => {
+                reserve(Some(previous)).map_err(|it| failure(FailureCode::TryAgain, it.message))
+            }
+            // The previous address may belong to another node by now.
+            Some(previous) => reserve(Some(previous)).or_else(|_| reserve(None)),
+            None => reserve(asked.address),
+        };
+        match reserved {
             Ok(address) => Ok(json!(AddressResponse { address })),
             Err(failure) if failure.code == FailureCode::TryAgain && (starting.is_some() || is_booting()) => {
                 Err(deferred.defer(failure))
@@ -280,6 +287,14 @@ impl Driver {
         let is_only_network = listed.as_ref().is_some_and(|it| it.networks().count() <= 1);
         let identity = listed.and_then(|it| Some((it.pod()?, it.labels.unwrap_or_default())));
         let awaits_labels = identity.is_none() && self.docker.is_some();
+        // While the agent starts a container, any request may have got that container's previous address.
+        let deferred = &self.shared.deferred;
+        let is_contested = deferred.starting().is_some();
+        if is_contested && awaits_labels {
+            return Err(
+                deferred.defer(failure(FailureCode::TryAgain, "Docker has not named the container in time"))
+            );
+        }
         let placeholder = || pod_name_for("", &key.container).map(|pod| (pod, BTreeMap::new()));
         let (pod, labels) =
             identity.map_or_else(placeholder, Ok).map_err(|error| invalid(error.to_string()))?;
@@ -319,7 +334,10 @@ impl Driver {
             bandwidth: Bandwidth::default(),
             container: Some(container),
         };
-        let added = self.shared.metrics.measure("add", || self.add(add, until))?;
+        let added = self.shared.metrics.measure("add", || self.add(add, until));
+        let is_deferred = |failure: &Failure| is_contested && failure.code == FailureCode::TryAgain;
+        let added =
+            added.map_err(|failure| if is_deferred(&failure) { deferred.defer(failure) } else { failure })?;
         Ok(json!(JoinResponse::new(interface, &added.ips, &routes_for_docker(&added, record, &siblings))))
     }
 

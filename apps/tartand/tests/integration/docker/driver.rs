@@ -272,7 +272,7 @@ fn each_family_of_a_port_leads_to_its_gateway_in_either_order() {
     for calls in [&[(dual, false), (back, true), (dual, false)][..], &[(back, false), (dual, false)]] {
         let mut site = Site::start();
         site.cluster.apply(&network("dual", 7, "{cidr: 10.7.0.0/16}, {cidr: 'fd00:7::/56'}"));
-        site.docker.set_hanging(true);
+        site.start_driver(None);
         site.agent.settle();
         let mut addresses = std::collections::BTreeMap::new();
         for ((endpoint, pools), is_ipv4_only) in calls {
@@ -296,12 +296,12 @@ fn each_family_of_a_port_leads_to_its_gateway_in_either_order() {
             let request = json!({"EndpointID": endpoint, "Options": options});
             assert_eq!(site.call("NetworkDriver.ProgramExternalConnectivity", &request), json!({}));
         }
-        let rows = Vec::from_iter(site.agent.kernel.rows().iter().map(ToString::to_string));
-        let rows = Vec::from_iter(rows.into_iter().filter(|row| row.contains(&PORT.to_string())));
-        assert!(
-            addresses.values().all(|address| rows.iter().any(|row| row.contains(address))),
-            "{addresses:?} {rows:?}"
-        );
-        site.docker.set_hanging(false);
+        site.until("the port leads to both addresses", |site| {
+            let rows = Vec::from_iter(site.agent.kernel.rows().iter().map(ToString::to_string));
+            let leads_to = |address: &String| {
+                rows.iter().any(|row| row.contains(&PORT.to_string()) && row.contains(address))
+            };
+            addresses.values().all(leads_to)
+        });
     }
 }

@@ -4,6 +4,7 @@ mod driver;
 pub(crate) mod engine;
 mod watch;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -55,16 +56,20 @@ impl Site {
     }
 
     fn start_containers(&mut self) {
+        let before = self.comparisons();
+        self.start_driver(Some(self.docker.socket.clone()));
+        self.until("the agent has asked Docker what it runs", |site| site.comparisons() > before);
+    }
+
+    fn start_driver(&mut self, docker: Option<PathBuf>) {
         // Stop the previous instance first, because both would bind the same socket.
         drop(self.containers.take());
-        let docker = Some(self.docker.socket.clone());
         let config = ContainerConfig { docker, ..ContainerConfig::default() };
         let (netns, inbox) = (self.agent.kernel.open_own_netns(), self.agent.inbox());
-        let (metrics, before) = (Arc::new(Metrics::new()), self.comparisons());
+        let metrics = Arc::new(Metrics::new());
         let started =
             Containers::start_on(netns, &config, self.folder.path(), self.folder.path(), inbox, metrics);
         self.containers = Some(started.unwrap());
-        self.until("the agent has asked Docker what it runs", |site| site.comparisons() > before);
     }
 
     /// Returns how often the agent has listed Docker's networks to compare them with its own interfaces.

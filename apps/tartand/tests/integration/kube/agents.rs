@@ -186,6 +186,7 @@ fn an_agent_starts_from_its_copy_and_then_learns_what_it_has_missed() {
     let (mut node, _copy) = start();
     let is_from_copy = |row: &ConditionRow| row.code == "RunsFromCopy";
     node.until_status(|status| status.policies == 2 && status.conditions.iter().any(is_from_copy));
+    node.until_status(|status| status.conditions.iter().any(|row| row.code == "StoreUnavailable"));
     node.add(&pod);
     server.come_back();
     node.until_status(|status| status.healthy && status.policies == 1);

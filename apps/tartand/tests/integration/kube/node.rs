@@ -64,6 +64,7 @@ impl TestNode {
             name: name.parse()?,
             machine: Fingerprint::default(),
             is_original: true,
+            is_renamed: false,
         };
         let (inbox, events) = Inbox::new()?;
         let cluster =

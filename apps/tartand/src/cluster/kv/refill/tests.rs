@@ -60,6 +60,7 @@ impl Etcd {
 }
 
 const NETWORK: &str = "network/default";
+const BLOCK: &str = "block/default/10.244.0.0-24";
 
 #[test]
 fn the_latest_state_wins_in_any_order() {
@@ -82,13 +83,13 @@ fn the_latest_state_wins_in_any_order() {
 
 #[test]
 fn the_network_is_written_last() {
-    let mut node = Etcd::with("", &[NETWORK, "policy/x/a", "transport/default"]).node(1);
+    let mut node = Etcd::with("", &[NETWORK, BLOCK, "policy/x/a", "transport/default"]).node(1);
     let new = Etcd::with("", &[]);
     new.connect(&mut node);
     let mut entries = new.listing().entries;
     entries.sort_by_key(|entry| entry.revision);
     let keys = Vec::from_iter(entries.iter().map(|entry| entry.key.as_str()));
-    assert_eq!(keys, ["policy/x/a", "transport/default", NETWORK, MARKER]);
+    assert_eq!(keys, [BLOCK, "policy/x/a", "transport/default", NETWORK, MARKER]);
 }
 
 #[test]
@@ -147,10 +148,65 @@ fn a_state_from_after_an_earlier_loss_is_later() {
 fn another_node_completes_an_interrupted_refill() {
     let old = Etcd::with("a", &[NETWORK, "policy/x/a"]);
     let writer = Some(NodeId::from_bytes([9; 16]));
-    let marker =
-        Marker { origin: "a".into(), losses: vec![1], complete: None, writer, written: vec![(0, u64::MAX)] };
+    let marker = Marker {
+        origin: "a".into(),
+        losses: vec![1],
+        writer,
+        written: vec![(0, u64::MAX)],
+        ..Marker::default()
+    };
     let new = Etcd::with("b", &["policy/x/deleted"]);
     put_marker(&new.store, &marker, Expect::Absent).unwrap();
     new.connect(&mut old.node(1));
     assert_eq!(new.objects(), old.objects());
+}
+
+#[test]
+fn a_node_that_has_seen_a_tombstone_but_not_the_deletion_is_earlier() {
+    let old = Etcd::with("a", &[NETWORK, "policy/x/a"]);
+    let object = old.store.get("policy/x/a").unwrap().unwrap();
+    old.delete("policy/x/a");
+    let mut stale = old.node(1);
+    stale.note_changes(&[Change::Put(object)]);
+    let new = Etcd::with("b", &[]);
+    new.connect(&mut stale);
+    new.connect(&mut old.node(2));
+    assert_eq!(new.objects(), old.objects());
+}
+
+#[test]
+fn an_etcd_at_another_address_is_refilled_only_if_it_has_no_network() {
+    let old = Etcd::with("a", &[NETWORK, "policy/x/a"]);
+    for (keys, count) in [(&[][..], 2), (&[NETWORK], 1)] {
+        let new = Etcd::with("b", keys);
+        new.connect(&mut Refill { may_have_moved: true, ..old.node(1) });
+        assert_eq!(new.objects().len(), count);
+    }
+}
+
+#[test]
+fn users_cannot_write_while_a_live_node_refills() {
+    let (new, writer) = (Etcd::with("b", &[]), NodeId::from_bytes([9; 16]));
+    put_marker(&new.store, &Marker { writer: Some(writer), ..Marker::default() }, Expect::Absent).unwrap();
+    check_none_runs(&new.store).unwrap();
+    new.store.take_lease("n9", &writer.to_string(), Duration::from_secs(600), false).unwrap();
+    check_none_runs(&new.store).unwrap_err();
+}
+
+#[test]
+fn a_state_from_after_a_restore_is_later() {
+    for (id, order) in [("a", [0, 1]), ("b", [0, 1]), ("b", [1, 0])] {
+        let first = Etcd::with("a", &[NETWORK, "policy/x/a"]);
+        (0..20).for_each(|_| first.put("policy/x/bad", "old"));
+        let mut nodes = [first.node(1), first.node(2)];
+        let restored = Etcd::with(id, &[NETWORK, "policy/x/a"]);
+        assert_eq!(restored.connect(&mut nodes[1]), Outcome::NotNeeded);
+        restored.put("policy/x/good", "new");
+        restored.connect(&mut nodes[1]);
+        let wiped = Etcd::with("c", &[]);
+        for number in order {
+            wiped.connect(&mut nodes[number]);
+        }
+        assert_eq!(wiped.objects(), restored.objects(), "{id} {order:?}");
+    }
 }

@@ -33,7 +33,9 @@ fn speed_compared_with_another_build() {
     let candidate = env::var_os("TARTAN_CANDIDATE").map_or_else(programs, PathBuf::from);
     let builds = [baseline, candidate.clone(), candidate];
     let _lock = lock();
-    println!("BENCH-BEGIN\n| median of {ROUNDS} rounds | other build | this build | ratio | A/A spread |");
+    println!(
+        "BENCH-BEGIN\n| median of at least {ROUNDS} rounds | other build | this build | ratio | A/A spread |"
+    );
     println!("|---|---|---|---|---|");
     let [start_time, start_cpu] = start(&builds);
     let rows = [
@@ -74,9 +76,9 @@ pub(crate) fn labs(builds: &Builds, options: &str) -> [Lab; 3] {
 
 /// Measures the three labs in turn, after one warm-up round. Each round starts with a different lab. For each value that
 /// `measure` returns, returns the median of each lab.
-fn medians<const N: usize>(mut measure: impl FnMut(usize) -> [f64; N]) -> [[f64; 3]; N] {
+fn medians<const N: usize>(count: usize, mut measure: impl FnMut(usize) -> [f64; N]) -> [[f64; 3]; N] {
     let mut rounds: [Vec<[f64; N]>; 3] = Default::default();
-    for round in 0..=ROUNDS {
+    for round in 0..=count {
         for at in (0..3).map(|place| (round + place) % 3) {
             let values = measure(at);
             rounds[at].extend((round > 0).then_some(values));
@@ -85,7 +87,7 @@ fn medians<const N: usize>(mut measure: impl FnMut(usize) -> [f64; N]) -> [[f64;
     std::array::from_fn(|value| {
         rounds.clone().map(|mut rounds| {
             rounds.sort_by(|one, other| one[value].total_cmp(&other[value]));
-            rounds[ROUNDS / 2][value]
+            rounds[count / 2][value]
         })
     })
 }
@@ -94,15 +96,15 @@ fn medians<const N: usize>(mut measure: impl FnMut(usize) -> [f64; N]) -> [[f64;
 pub(crate) fn add(labs: impl Fn(&str) -> [Lab; 3]) -> [f64; 3] {
     let labs = labs("--nodes 1 --pods 0 --family dual --set attachment=routed");
     let mut nodes = labs.each_ref().map(|lab| Node::new(lab, "n1", lab.programs(), 0));
-    medians(|at| {
+    medians(ROUNDS, |at| {
         nodes[at].add_and_delete(&labs[at]);
         let [mut adds, _] = std::mem::take(&mut nodes[at].times);
         [quantile(&mut adds, 0.5)]
     })[0]
 }
 
-/// Measures policy changes in milliseconds. Each round changes the allowed client of 20 policies ten times, and takes the
-/// median time of `apply --wait`.
+/// Measures policy changes in milliseconds. Each round changes the allowed client of 20 policies twice, by `apply --wait`.
+/// The rounds are many and short, because the disk's speed drifts.
 pub(crate) fn policy_change(labs: impl Fn(&str) -> [Lab; 3]) -> [f64; 3] {
     let labs = labs("--preset canal --nodes 1 --pods 0 --family dual");
     let apps: Vec<String> = (0..20).map(|number| format!("app{number}")).collect();
@@ -115,15 +117,13 @@ pub(crate) fn policy_change(labs: impl Fn(&str) -> [Lab; 3]) -> [f64; 3] {
             file.display().to_string()
         })
     });
-    medians(|at| {
+    medians(20 * ROUNDS, |at| {
         let apply = |file: &String| {
             let begin = Instant::now();
             labs[at].verb("n1", &["apply", "--wait", "-f", file]).ok();
             begin.elapsed().as_secs_f64() * 1000.0
         };
-        let mut times: Vec<f64> = files[at].iter().cycle().take(10).map(apply).collect();
-        times.sort_by(f64::total_cmp);
-        [times[times.len() / 2]]
+        [f64::midpoint(apply(&files[at][0]), apply(&files[at][1]))]
     })[0]
 }
 
@@ -147,7 +147,7 @@ fn start(builds: &Builds) -> [[f64; 3]; 2] {
         lab.wait_for_routes("n1", PEERS, START_TIMEOUT);
         lab.end_agent("n1", Signal::SIGKILL);
     }
-    medians(|at| {
+    medians(ROUNDS, |at| {
         let lab = &labs[at];
         lab.forget_kernel("n1");
         let begin = Instant::now();
@@ -169,7 +169,7 @@ fn stream(builds: &Builds, network: &str) -> [f64; 3] {
         to: lab.netns("default_p2"),
         address: lab.addresses("default/p2")[0],
     });
-    medians(|at| {
+    medians(ROUNDS, |at| {
         let (gigabits_per_second, _) = ways[at].free_stream();
         [8.0 / gigabits_per_second]
     })[0]

@@ -88,8 +88,10 @@ fn power_cut_with_a_late_store() {
     let run = "docker run -d --restart always --network tartan";
     hosts.run("n2", &format!("{run} --name db -l app=db -p 8080:80 busybox httpd -f -h /etc"));
     let db = address(&hosts, "n2", "db");
-    let attack = format!("while :; do (timeout 1 nc -z {db} 80 && touch /reached) & usleep 30000; done");
-    hosts.run("n3", &format!("{run} --init --name other -l app=other busybox sh -c '{attack}'"));
+    let connect = format!(
+        "while :; do (timeout 1 wget -qO /dev/null {db}/hostname && touch /reached) & usleep 30000; done"
+    );
+    hosts.run("n3", &format!("{run} --init --name other -l app=other busybox sh -c '{connect}'"));
     let containers = [("n1", "job"), ("n2", "cache"), ("n3", "web"), ("n3", "idle")];
     for (host, name) in containers {
         hosts.run(host, &format!("{run} --name {name} -l app={name} busybox sleep 9999"));
@@ -100,6 +102,8 @@ fn power_cut_with_a_late_store() {
     );
     let fetch = |client: &str| format!("docker exec {client} timeout 2 wget -qO- {db}/hostname");
     hosts.wait_for("n3", &fetch("web"));
+    // The same loop does record a success in a client that the policy admits.
+    hosts.run("n3", &format!("docker exec web timeout 1 sh -c '{connect}' || docker exec web ls /reached"));
     let addresses = |hosts: &BootedHosts| {
         [("n2", "db"), ("n3", "web"), ("n3", "other")].map(|(host, name)| address(hosts, host, name))
     };
@@ -148,7 +152,7 @@ fn power_cut_with_a_late_store() {
         hosts.cut_power("n3");
         hosts.boot("n3");
         hosts.wait_for("n3", "ping -c1 -W1 192.0.2.254");
-        hosts.run("n3", "sleep 3; systemctl is-active tartand-firewall; busybox nc -z 127.0.0.1 6379");
+        hosts.run("n3", "sleep 3; systemctl is-active tartand-firewall; bash -c '</dev/tcp/127.0.0.1/6379'");
     });
     assert_eq!([n1, n2, n3, published].map(|(_, reached)| reached), [0; 4]);
     assert!(failsafe.1 > 100, "{failsafe:?}");

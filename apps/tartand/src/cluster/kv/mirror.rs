@@ -26,12 +26,8 @@ pub(super) fn save_listing(copy: &SavedCopy, listing: &Listing) {
 }
 
 pub(super) fn save_changes(copy: &SavedCopy, changes: &[Change]) {
-    let mut urgency = Urgency::Later;
     let mut writes = Vec::new();
     for change in changes.iter().filter(|change| is_saved(change.key())) {
-        if ![ENDPOINTS, NODES].iter().any(|prefix| change.key().starts_with(prefix)) {
-            urgency = Urgency::Now;
-        }
         let value = match change {
             Change::Put(entry) => Some((entry.value.clone(), entry.revision)),
             Change::Delete { .. } => None,
@@ -39,7 +35,15 @@ pub(super) fn save_changes(copy: &SavedCopy, changes: &[Change]) {
         writes.push((format!("{PREFIX}{}", change.key()), value));
     }
     if !writes.is_empty() {
-        copy.write(writes, urgency);
+        copy.write(writes, Urgency::Later);
+    }
+}
+
+/// Writes the saved changes at once if the agent is about to apply objects or blocks. So a change of many objects costs one write.
+pub(super) fn note_applied(copy: &SavedCopy, changes: &[Change]) {
+    let is_urgent = |key: &str| is_saved(key) && !key.starts_with(ENDPOINTS) && !key.starts_with(NODES);
+    if changes.iter().any(|change| is_urgent(change.key())) {
+        copy.write([], Urgency::Now);
     }
 }
 

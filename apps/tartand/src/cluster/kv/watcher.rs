@@ -212,6 +212,7 @@ impl Watcher {
         let held_listing = self.gate.holds_listing();
         let incomplete = self.gate.incomplete();
         let passed = self.gate.pass(changes, Instant::now());
+        mirror::note_applied(&self.copy, &passed);
         if incomplete != self.gate.incomplete() {
             self.report(ClusterEvent::IncompleteChanges(self.gate.incomplete()))?;
         }

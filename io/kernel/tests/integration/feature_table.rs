@@ -2,6 +2,7 @@
 //! loads and repairs it.
 
 use std::net::{IpAddr, UdpSocket};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use tartan_dataplane::nftables::KeyType::{Address, Port};
@@ -57,11 +58,14 @@ fn reconcile(kernel: &mut Kernel, rows: &[Row]) -> usize {
 
 /// Returns whether datagrams to ports 80 and 81 of the virtual address reach a port of 127.0.0.1.
 fn reaches(scratch: &Scratch, backend: u16) -> [bool; 2] {
+    // A datagram from a port that was used before would follow the earlier one's conntrack entry.
+    static NEXT_SOURCE_PORT: AtomicU16 = AtomicU16::new(20_000);
     let test = move || {
         let server = UdpSocket::bind(("127.0.0.1", backend)).unwrap();
         server.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         [80, 81].map(|port| {
-            UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"x", ("127.0.0.9", port)).unwrap();
+            let source = NEXT_SOURCE_PORT.fetch_add(1, Ordering::Relaxed);
+            UdpSocket::bind(("127.0.0.1", source)).unwrap().send_to(b"x", ("127.0.0.9", port)).unwrap();
             server.recv(&mut [0]).is_ok()
         })
     };

@@ -34,8 +34,8 @@ pub struct Installation {
     is_store_unprotected: bool,
     /// True if the kernel's lockdown forbids the BPF anti-spoofing programs that the configuration asks for.
     is_locked_down: bool,
-    /// True if this process has read its configuration from its arguments, and can do that again.
-    rereads_config: bool,
+    /// Checks the configuration with which the agent would start again.
+    check_next_start: Option<fn() -> anyhow::Result<()>>,
     /// The error from the last attempt to write Tartan's CNI configuration. Clones share it.
     write_failure: Arc<Mutex<Option<String>>>,
 }
@@ -49,7 +49,7 @@ struct Directory {
 }
 
 impl Installation {
-    pub fn of(config: &Config) -> Installation {
+    pub fn of(config: &Config, check_next_start: fn() -> anyhow::Result<()>) -> Installation {
         let manifest = &config.manifest;
         let configs = config.cni_config_dir.clone().map(|mounted| Directory {
             on_node: manifest.host_cni_conf_dir.clone().unwrap_or_else(|| mounted.clone()),
@@ -73,7 +73,7 @@ impl Installation {
             sleeve_port,
             is_store_unprotected: matches!(config.store, StoreUrl::Etcd(_)) && config.etcd.etcd_ca.is_none(),
             is_locked_down,
-            rereads_config: true,
+            check_next_start: Some(check_next_start),
             write_failure: Arc::default(),
         }
     }
@@ -216,8 +216,8 @@ impl Monitored for Installation {
         if !out.includes(Severity::Warning) {
             return;
         }
-        if self.rereads_config
-            && let Err(error) = crate::cluster::check_next_start()
+        if let Some(check) = self.check_next_start
+            && let Err(error) = check()
         {
             let message = format!(
                 "the agent would not start again, and still runs with its previous settings: {error:#}"

@@ -42,6 +42,8 @@ const RECORDS: [&str; 11] = [
     "mesh.db-shm",
     "mesh.key",
 ];
+/// The SQLite file with the node's copy of the store.
+pub(crate) const STORE_COPY: &str = "store.db";
 /// The contents of the lock file. The previous release empties the file, and does not update the node's copy of the store.
 const KEEPS_COPY: &[u8] = b"store.db is up to date\n";
 /// The name of the abstract socket that locks the network namespace. Such names are per namespace (unix(7)).
@@ -86,7 +88,7 @@ impl Lock {
         let until = Instant::now() + LOCK_TIMEOUT;
         let state = lock_file(file, until).map_err(|_| taken(path.display().to_string()))?;
         if fs::read(&path).ok().as_deref() != Some(KEEPS_COPY) {
-            crate::cluster::saved::remove(state_dir);
+            remove_store_copy(state_dir);
             // After a failure, the next agent ignores the copy too.
             let _ = state
                 .set_len(0)
@@ -112,6 +114,13 @@ impl Lock {
             }
             _ => Err(taken("this network namespace".into())),
         }
+    }
+}
+
+pub(crate) fn remove_store_copy(state_dir: &Path) {
+    for suffix in ["", "-wal", "-shm"] {
+        // A file that cannot be removed cannot be opened either.
+        let _ = fs::remove_file(state_dir.join(format!("{STORE_COPY}{suffix}")));
     }
 }
 

@@ -165,7 +165,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
     if let Err(error) = import_queued_dels(&config.socket(), &journal) {
         warn!(target: LOG, "pods deleted while the agent was down are not cleaned up until the next start: {error:#}");
     }
-    let installation = Installation::of(config);
+    let installation = Installation::of(config, cluster::check_next_start);
     let parts = Parts {
         identity: identity.clone(),
         uplink: UplinkConfig {

@@ -16,7 +16,7 @@ mod monitor;
 mod offline;
 mod policy_queue;
 mod published;
-pub(crate) mod saved;
+mod saved;
 mod separate;
 mod servers;
 mod start;

@@ -4,7 +4,6 @@
 //! A backend chooses the keys. A thread writes the file, so that no change waits for the disk.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -19,10 +18,10 @@ use tracing::warn;
 
 use crate::cluster::entry::encode;
 use crate::config::StoreUrl;
+use crate::node::{STORE_COPY, remove_store_copy};
 use crate::reply::error_chain;
 use crate::state::unix_millis;
 
-pub(crate) const FILES: [&str; 3] = ["store.db", "store.db-wal", "store.db-shm"];
 /// The key of the [`Owner`]. A release that cannot read this release's entries must choose another key.
 const OWNER: &str = "owner-1";
 /// The key whose revision is the time of the last change, in milliseconds since 1970.
@@ -94,8 +93,8 @@ impl SavedCopy {
         let (file, store) = match found.filter(|(_, old)| cluster(old) == cluster(owner)) {
             Some((file, old)) => (file, old.store),
             None => {
-                remove(state_dir);
-                (CopyFile::open(&state_dir.join(FILES[0]))?, owner.store.clone())
+                remove_store_copy(state_dir);
+                (CopyFile::open(&state_dir.join(STORE_COPY))?, owner.store.clone())
             }
         };
         // The entries belong to the previous address until the new one has been listed.
@@ -189,7 +188,7 @@ impl SavedCopy {
     pub(super) fn discard(&self) {
         self.close();
         if let Some(shared) = &self.0 {
-            remove(&shared.folder);
+            remove_store_copy(&shared.folder);
         }
     }
 }
@@ -239,7 +238,7 @@ impl Shared {
 
 /// Opens and checks the file. Returns `None` if there is no copy.
 pub(super) fn read(state_dir: &Path) -> anyhow::Result<Option<(CopyFile, Owner)>> {
-    let path = state_dir.join(FILES[0]);
+    let path = state_dir.join(STORE_COPY);
     if !path.exists() {
         return Ok(None);
     }
@@ -248,13 +247,6 @@ pub(super) fn read(state_dir: &Path) -> anyhow::Result<Option<(CopyFile, Owner)>
     ensure!(file.is_intact(), damaged());
     let owner = file.list(OWNER)?.first().and_then(|entry| serde_json::from_slice(&entry.value).ok());
     Ok(Some((file, owner.with_context(damaged)?)))
-}
-
-pub(crate) fn remove(state_dir: &Path) {
-    for file in FILES {
-        // A file that cannot be removed cannot be opened either.
-        let _ = fs::remove_file(state_dir.join(file));
-    }
 }
 
 #[cfg(test)]
@@ -316,7 +308,7 @@ mod tests {
     fn a_truncated_copy_is_ignored() {
         for quarters in 0..4 {
             let folder = folder_with_copy();
-            let file = fs::File::options().write(true).open(folder.path().join(FILES[0])).unwrap();
+            let file = std::fs::File::options().write(true).open(folder.path().join(STORE_COPY)).unwrap();
             file.set_len(file.metadata().unwrap().len() * quarters / 4).unwrap();
             assert_eq!(count(folder.path(), &owner("a")), None, "{quarters}");
         }

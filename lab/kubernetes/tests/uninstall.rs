@@ -55,7 +55,12 @@ fn create_a_deleted_network_again(cluster: &Shared) {
     let (_, message) = cluster.condition("n1", "NoNetwork");
     let (_, command) = message.split_once("kubectl ").unwrap();
     cluster.ok(&command.split(' ').collect::<Vec<_>>());
-    assert_eq!(cluster.network(), before);
+    // The deleted network may also have had keys from earlier tests, which the manifest lacks.
+    let after = cluster.network();
+    assert!(after.get("preset").is_some() && after.get("pools").is_some(), "{after}");
+    for (key, value) in after.as_object().unwrap() {
+        assert_eq!(before.get(key), Some(value), "{key}");
+    }
     cluster.wait_until_healthy_cluster();
 }
 

@@ -135,13 +135,17 @@ const OTHER_KINDS: &str = "\
 #[test]
 fn a_wiped_etcd_is_refilled_without_what_was_deleted_while_a_node_was_off() {
     let lab = lab("t-saved-wipe", "etcd", "3");
-    let policies =
-        Vec::from_iter((0..1000).map(|number| only_from(&format!("a{number}"), &[]))).join("---\n");
-    apply(&lab, &format!("{OTHER_KINDS}---\n{}---\n{policies}", only_from("db", &[])));
+    let policies = Vec::from_iter((0..1000).map(|number| only_from(&format!("a{number}"), &[])));
+    // etcd syncs each object, so one command for all of them can time out on a busy disk.
+    let parts = Vec::from_iter(policies.chunks(100).map(|part| part.join("---\n")));
+    apply(&lab, &format!("{OTHER_KINDS}---\n{}", only_from("db", &[])));
+    parts.iter().for_each(|part| apply(&lab, part));
     lab.end_agent("n3", Signal::SIGKILL);
     let file = lab.file("n1", "policies.yaml");
-    fs::write(&file, policies).unwrap();
-    lab.verb("n1", &["delete", "-f", file.to_str().unwrap()]).ok();
+    for part in parts {
+        fs::write(&file, part).unwrap();
+        lab.verb("n1", &["delete", "-f", file.to_str().unwrap()]).ok();
+    }
     let before = all_objects(&lab, "n1");
     assert!(
         before.contains("to-db") && before.contains("BGPFilter") && !before.contains("to-a1"),

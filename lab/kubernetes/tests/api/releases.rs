@@ -8,7 +8,7 @@ use tartan_scenarios::{
     Lab, Probe, lock, previous_release, programs, wait_for_pod_qdiscs, wait_until, with_absent_keys,
 };
 
-use crate::stage::{SYNC_TIMEOUT, netns, network, on_newest, replace_network, wait_until_full};
+use crate::stage::{SYNC_TIMEOUT, answers, netns, network, on_newest, replace_network, wait_until_full};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const RANGES: [&[&str]; 3] = [&["10.244.1.0/24"], &["10.244.2.0/24"], &["10.244.3.0/24"]];
@@ -46,6 +46,10 @@ fn upgrade_and_downgrade(preset: &str, before_upgrade: &Value) {
     for node in NODES {
         let clients = [netns(&agents, &format!("on-{node}")), lab.netns(node)];
         for client in &clients {
+            // The matrix has only the pods as clients.
+            wait_until("the client reaches all pods", SYNC_TIMEOUT, || {
+                pods.iter().all(|pod| answers(client, *pod))
+            });
             probes.extend(pods.map(|pod| Probe::start(client, pod, Duration::from_millis(10))));
         }
     }

@@ -178,6 +178,13 @@ fn an_agent_starts_from_its_copy_and_then_learns_what_it_has_missed() {
     let pod = site.create_pod(&node, "web");
     node.add(&pod);
     node.until_status(|status| status.healthy && status.policies == 2);
+    // The agent uses its block as soon as it has claimed it, but the copy gets the claim from the watch of NodeStates.
+    let file = tartan_store::CopyFile::open(&folder.path().join("store.db")).unwrap();
+    let has_claim = |entry: &tartan_store::Entry| {
+        let object = String::from_utf8_lossy(&entry.value);
+        object.contains("\"NodeState\"") && object.contains("10.244.1.0/24")
+    };
+    node.until(|_| file.list("watch/").unwrap().into_iter().find(has_claim));
     copy.close();
     drop(node);
 

@@ -87,6 +87,8 @@ pub struct Parts<K> {
 pub enum End {
     /// The process must exit.
     Stop,
+    /// The process must exit, because the node has left its cluster.
+    Left,
     /// The agent must restart, and read its configuration again.
     Restart,
 }
@@ -268,7 +270,7 @@ impl<K: NodeKernel> Agent<K> {
                 ControlFlow::Break(Exit::Left) => {
                     info!("this node has left the cluster; it rejoins if the agent is started again");
                     self.flows.archive = None;
-                    return Ok(End::Stop);
+                    return Ok(End::Left);
                 }
                 ControlFlow::Break(Exit::MeshChanged) => {
                     info!("restarting to join another mesh; the kernel's network state is kept");

@@ -55,12 +55,21 @@ fn restore_from(state_dir: &Path) -> anyhow::Result<()> {
     // A damaged journal stops the agent, so the host needs these rules all the more.
     let mut journal = Journal::open_in_boot(state_dir, None).inspect_err(|error| warn!("{error:#}")).ok();
     let saved = journal.as_mut().and_then(|journal| journal.uplink_and_epoch().ok());
-    let saved = saved.unwrap_or(vec![Update::Uplink(Ok(placeholder_uplink()?))]);
+    let mut saved = saved.unwrap_or_default();
+    let knows_uplink = saved.iter().any(|update| matches!(update, Update::LastUplink(_)));
+    if !knows_uplink {
+        saved.push(Update::Uplink(Ok(placeholder_uplink()?)));
+    }
     for update in saved.into_iter().chain([Update::InSync]) {
         world.apply(update).map_err(|refused| anyhow!("{refused}"))?;
     }
     let records = world.finish_batch().records;
     if !world.policy.has_host_firewall() {
+        if !knows_uplink && world.policy.has_host_endpoint_without_link() {
+            bail!(
+                "cannot load the host firewall: its HostEndpoint has no interfaceName, and records.db is lost or damaged"
+            );
+        }
         return Ok(());
     }
 

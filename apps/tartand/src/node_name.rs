@@ -5,7 +5,7 @@ use std::fs;
 
 use anyhow::Context;
 use tartan_model::NodeName;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::config::{Config, StoreUrl};
 
@@ -16,9 +16,15 @@ pub(crate) const FILE: &str = "name.json";
 type KeptNames = BTreeMap<String, NodeName>;
 
 /// Returns the name with which this node has joined its store, if the host has been renamed since.
-pub(crate) fn before_renaming(config: &Config) -> Option<NodeName> {
+pub(crate) fn before_renaming(config: &Config, has_changed_machine: bool) -> Option<NodeName> {
     let name = read(config).remove(&store(config))?;
     if !config.is_named_by_host || name == config.node_name {
+        return None;
+    }
+    if has_changed_machine {
+        warn!(
+            "this machine may be a clone of node {name}, so it uses its own host name; if it is that node, set node_name to {name}"
+        );
         return None;
     }
     info!(
@@ -37,6 +43,12 @@ pub(crate) fn keep(config: &Config, name: &NodeName) -> anyhow::Result<()> {
     let path = config.state_dir.join(FILE);
     tartan_files::replace(&path, &serde_json::to_vec(&names)?, 0o644)
         .with_context(|| format!("cannot save the node's name in {}", path.display()))
+}
+
+/// Lets the node take its host's name when it next joins a cluster.
+pub(crate) fn forget(config: &Config) {
+    // The file is missing if it could not be written.
+    let _ = fs::remove_file(config.state_dir.join(FILE));
 }
 
 fn store(config: &Config) -> String {

@@ -70,7 +70,7 @@ pub fn main(commit: &str) -> ExitCode {
     }
     start_log(&config.log);
     match run(&config) {
-        Ok(End::Stop) => ExitCode::SUCCESS,
+        Ok(End::Stop | End::Left) => ExitCode::SUCCESS,
         Ok(End::Restart) => {
             let error = restart();
             error!(target: LOG, "cannot restart: {error}");
@@ -122,8 +122,8 @@ fn run(config: &Config) -> anyhow::Result<End> {
     let machine = Machine::find(config.machine.clone());
     let backup = restore_state(config)?;
     let mut identity = Identity::load_or_make(&config.state_dir, config.node_name.clone(), &machine)?;
-    if !identity.has_changed_machine(&config.state_dir, &machine)
-        && let Some(name) = node_name::before_renaming(config)
+    if let Some(name) =
+        node_name::before_renaming(config, identity.has_changed_machine(&config.state_dir, &machine))
     {
         identity = Identity { name, is_renamed: true, ..identity };
     }
@@ -236,6 +236,9 @@ fn run(config: &Config) -> anyhow::Result<End> {
         }
         wrong.is_none()
     });
+    if matches!(outcome, Ok(End::Left)) {
+        node_name::forget(config);
+    }
     // A restart must not send `STOPPING=1`: systemd kills a service that announces a stop and keeps running.
     let is_restart = matches!(outcome, Ok(End::Restart));
     systemd::notify(if is_restart { "RELOADING=1" } else { "STOPPING=1" });

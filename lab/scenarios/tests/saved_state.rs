@@ -197,7 +197,9 @@ fn the_host_firewall_is_restored_without_an_agent() {
 {apiVersion: projectcalico.org/v3, kind: HostEndpoint, metadata: {name: n1}, spec: {node: n1, interfaceName: '*'}}
 ---
 {apiVersion: projectcalico.org/v3, kind: GlobalNetworkPolicy, metadata: {name: egress}, spec: {egress: [{action: Allow}]}}";
-    for (store, mode) in [("sqlite", "ro"), ("gossip", "rw")] {
+    for (store, mode, journal) in
+        [("sqlite", "ro", None), ("sqlite", "rw", Some("")), ("gossip", "rw", Some("damaged"))]
+    {
         let lab = lab("t-saved-wall", store, "2");
         let address = lab.status("n1")["uplink"]["addresses"][0].as_str().unwrap().to_owned();
         let (address, _) = address.split_once('/').unwrap();
@@ -212,8 +214,8 @@ fn the_host_firewall_is_restored_without_an_agent() {
         assert!(is_open(6379), "{store}");
 
         add_typo(&lab, "n1");
-        if store == "gossip" {
-            fs::write(lab.file("n1", "state/records.db"), "damaged".repeat(1000)).unwrap();
+        if let Some(journal) = journal {
+            fs::write(lab.file("n1", "state/records.db"), journal).unwrap();
             fs::remove_file(lab.file("n1", "state/records.db-wal")).unwrap();
         }
         let script = format!(

@@ -122,6 +122,11 @@ impl PolicyState {
         self.hosts.has_local()
     }
 
+    /// Returns true if no interface has the `expectedIPs` of one of this node's host endpoints.
+    pub fn has_host_endpoint_without_link(&self) -> bool {
+        !self.hosts.without_link().is_empty()
+    }
+
     pub(crate) fn hosts(&self) -> &HostEndpoints {
         &self.hosts
     }

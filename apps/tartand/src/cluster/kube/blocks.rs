@@ -48,6 +48,11 @@ pub(super) struct Blocks {
     pod_cidrs: Vec<Cidr>,
     /// The `podCIDRs` that this node uses as blocks.
     taken: BTreeSet<Cidr>,
+    pub(super) starts_from_copy: bool,
+    /// The UID of the first Node object that was reported.
+    first_uid: Option<String>,
+    /// True if the Node in the copy has been replaced since, so that another Node may have its ranges.
+    is_copy_outdated: bool,
     /// How other nodes get their blocks.
     sources: AddressSources,
     /// The time at which the initial sync ended.
@@ -68,6 +73,9 @@ impl Blocks {
             identity,
             pod_cidrs: Vec::new(),
             taken: BTreeSet::new(),
+            starts_from_copy: false,
+            first_uid: None,
+            is_copy_outdated: false,
             sources: AddressSources::default(),
             synced: None,
             tasks: VecDeque::new(),
@@ -85,6 +93,20 @@ impl Blocks {
     /// Restores the `podCIDRs` in use from the NodeState that the previous agent published.
     pub(super) fn restore_taken(&mut self, ranges: &[Cidr]) {
         self.taken = ranges.iter().copied().collect();
+        self.drop_outdated_ranges();
+    }
+
+    /// Records the Node's UID. Call this after [`Blocks::set_pod_cidrs`].
+    pub(super) fn set_uid(&mut self, uid: &str) {
+        let first = self.first_uid.get_or_insert_with(|| uid.into());
+        self.is_copy_outdated = self.starts_from_copy && first.as_str() != uid;
+        self.drop_outdated_ranges();
+    }
+
+    fn drop_outdated_ranges(&mut self) {
+        if self.is_copy_outdated {
+            self.taken.retain(|range| self.pod_cidrs.contains(range));
+        }
     }
 
     pub(super) fn set_sources(&mut self, sources: AddressSources) {
@@ -361,6 +383,20 @@ mod tests {
             ClaimMethod::CreateBlock,
             "the cluster knows one network only"
         );
+    }
+
+    #[test]
+    fn a_saved_range_is_not_published_for_a_new_node_object() {
+        let ranges: [Cidr; 1] = ["10.244.3.0/24".parse().unwrap()];
+        let mut blocks = Blocks { starts_from_copy: true, ..blocks() };
+        blocks.set_uid("old");
+        blocks.restore_taken(&ranges);
+        assert_eq!(blocks.taken().len(), 1);
+        blocks.set_uid("new");
+        assert!(blocks.taken().is_empty());
+        // The copy's NodeState may also arrive after the new Node.
+        blocks.restore_taken(&ranges);
+        assert!(blocks.taken().is_empty());
     }
 
     #[test]

@@ -36,6 +36,11 @@ impl Mirror {
         Mirror { copy, events, unconfirmed: Arc::new(Mutex::new(saved_ms.map(|_| BTreeSet::new()))) }
     }
 
+    /// Returns true while watches start from the copy.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.unconfirmed.lock().is_some()
+    }
+
     /// Works like [`KubeClient::watch`]. `part` names the watch.
     pub(super) fn watch<T>(
         &self,
@@ -195,10 +200,7 @@ mod tests {
             );
             copy.close();
             let uses_copy = |has_booted| {
-                Mirror::new(copy.clone(), EventSink::new(|_| true), true, has_booted)
-                    .unconfirmed
-                    .lock()
-                    .is_some()
+                Mirror::new(copy.clone(), EventSink::new(|_| true), true, has_booted).is_in_use()
             };
             assert_eq!([true, false].map(uses_copy), [expected, false], "{part}");
         }

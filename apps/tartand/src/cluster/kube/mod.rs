@@ -104,7 +104,7 @@ impl KubeCluster {
         let mirror = mirror::Mirror::new(copy, events.clone(), is_registered, !identity.is_original);
         let connection = Arc::new(Connection::new(events));
         let (writes, commands) = channel();
-        let writer = Writer::new(identity.clone(), client.clone(), connection.clone());
+        let writer = Writer::new(identity.clone(), client.clone(), connection.clone(), mirror.is_in_use());
         let thread = thread::Builder::new().name("kube-write".into());
         thread.spawn(move || writer.run(&commands)).context("cannot start a thread")?;
         let reader = SharedReader::new(identity, labels, connection, writes.clone(), mirror);

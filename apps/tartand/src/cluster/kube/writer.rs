@@ -89,12 +89,19 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(identity: Identity, client: KubeClient, connection: Arc<Connection>) -> Writer {
+    pub(super) fn new(
+        identity: Identity,
+        client: KubeClient,
+        connection: Arc<Connection>,
+        starts_from_copy: bool,
+    ) -> Writer {
+        let mut blocks = Blocks::new(identity.clone());
+        blocks.starts_from_copy = starts_from_copy;
         Writer {
             own: OwnObjects::new(identity.id),
             degradations: OwnDegradations::new(identity.id),
             networks: Networks::default(),
-            blocks: Blocks::new(identity.clone()),
+            blocks,
             identity,
             client,
             connection,
@@ -141,6 +148,7 @@ impl Writer {
                 self.node = node;
                 if let Some(node) = &self.node {
                     self.blocks.set_pod_cidrs(node.pod_cidrs(), &self.connection);
+                    self.blocks.set_uid(&node.metadata.uid);
                     self.own.note_node_change();
                 }
             }

@@ -217,7 +217,7 @@ impl StoreRecovery {
         let owned = self.count(&OWNED).map(|owned| {
             format!(
                 "these entries are kept in memory only, until the owning node restores them: {owned}. No traffic is dropped; \
-                 entries of nodes that never return are removed when this agent restarts"
+                 remove a node that will not return with `tartan node leave NODE`"
             )
         });
         let is_owned = |kind: &ObjectKind| OWNED.iter().any(|(prefix, ..)| *prefix == kind.prefix());

@@ -18,9 +18,10 @@ use tartan_store::{
 use tracing::{info, warn};
 
 use super::change::object_of;
-use super::live_members;
+use super::{LEASE, live_members};
 use crate::cluster::entry::encode;
 use crate::node::random_u64;
+use crate::state::unix_millis;
 
 pub(super) const MARKER: &str = "refill";
 /// Interval at which a node checks whether another node's refill has ended.
@@ -49,8 +50,19 @@ struct Marker {
     complete: Option<Position>,
     /// The node that is writing.
     writer: Option<NodeId>,
+    /// The time at which it began, in milliseconds since 1970.
+    started_ms: u64,
     /// The revisions that refills have written: those after the first number, up to the second.
     written: Vec<(u64, u64)>,
+}
+
+impl Marker {
+    /// Returns the writer, unless it has died. The leases were lost with the store, so a writer may not have one yet.
+    fn live_writer(&self, store: &dyn Store) -> Result<Option<NodeId>, StoreError> {
+        let Some(writer) = self.writer else { return Ok(None) };
+        let is_recent = Duration::from_millis(unix_millis().abs_diff(self.started_ms)) < LEASE;
+        Ok((is_recent || live_members(&store.leases()?).is_alive(&writer)).then_some(writer))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,6 +158,7 @@ impl Refill {
         marker.losses = [own.losses, vec![loss]].concat();
         marker.written.push((listing.revision.0, u64::MAX));
         marker.writer = Some(self.this);
+        marker.started_ms = unix_millis();
         let Some(mut last) = put_marker(store, &marker, expect)? else { return Ok(Outcome::Changed) };
         expect = Expect::Revision(last);
         info!("the store has lost its data; writing {} entries from this node's copy", writes.len());
@@ -195,7 +208,7 @@ impl Refill {
         let Some(writer) = marker.writer.filter(|writer| *writer != self.this) else { return Ok(false) };
         let start = Instant::now();
         while seen.holds(store.get(MARKER)?.map(|entry| entry.revision)) {
-            if !live_members(&store.leases()?).is_alive(&writer) {
+            if marker.live_writer(store)?.is_none() {
                 return Ok(false);
             }
             if start.elapsed() > WAIT_TIMEOUT {
@@ -248,10 +261,11 @@ impl Refill {
 
 /// Fails while a node refills the store, because a later refill would take a user's write for a part of this one.
 pub(super) fn check_none_runs(store: &dyn Store) -> Result<(), StoreError> {
-    let Some(writer) = store.get(MARKER)?.as_ref().and_then(parse).and_then(|marker| marker.writer) else {
-        return Ok(());
-    };
-    if live_members(&store.leases()?).is_alive(&writer) { Err(being_refilled(store, writer)) } else { Ok(()) }
+    let marker = store.get(MARKER)?.as_ref().and_then(parse).unwrap_or_default();
+    match marker.live_writer(store)? {
+        Some(writer) => Err(being_refilled(store, writer)),
+        None => Ok(()),
+    }
 }
 
 fn being_refilled(store: &dyn Store, writer: NodeId) -> StoreError {

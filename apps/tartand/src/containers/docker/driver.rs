@@ -289,7 +289,8 @@ impl Driver {
         let awaits_labels = identity.is_none() && self.docker.is_some();
         // While the agent starts a container, any request may have got that container's previous address.
         let deferred = &self.shared.deferred;
-        let is_contested = deferred.starting().is_some();
+        let is_contested = deferred.starting().is_some()
+            && self.ask(until, |view| view.state.world().ipam.previous().are_reserved)?;
         if is_contested && awaits_labels {
             return Err(
                 deferred.defer(failure(FailureCode::TryAgain, "Docker has not named the container in time"))

@@ -185,6 +185,18 @@ fn an_etcd_at_another_address_is_refilled_only_if_it_has_no_network() {
 }
 
 #[test]
+fn users_cannot_write_before_the_refilling_node_has_its_lease() {
+    let (new, writer) = (Etcd::with("b", &[]), Some(NodeId::from_bytes([9; 16])));
+    put_marker(
+        &new.store,
+        &Marker { writer, started_ms: unix_millis(), ..Marker::default() },
+        Expect::Absent,
+    )
+    .unwrap();
+    check_none_runs(&new.store).unwrap_err();
+}
+
+#[test]
 fn users_cannot_write_while_a_live_node_refills() {
     let (new, writer) = (Etcd::with("b", &[]), NodeId::from_bytes([9; 16]));
     put_marker(&new.store, &Marker { writer: Some(writer), ..Marker::default() }, Expect::Absent).unwrap();

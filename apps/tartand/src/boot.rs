@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{anyhow, bail};
 use nix::unistd::{AccessFlags, access};
 use tartan_dataplane::{Key, NetnsRole, Row};
-use tartan_decide::{Update, lower};
+use tartan_decide::{Update, World, lower};
 use tartan_kernel::{Kernel, Marks};
 use tartan_model::{Mtu, Uplink};
 use tartan_reconcile::{Reconciler, Sweep};
@@ -64,26 +64,28 @@ fn restore_from(state_dir: &Path) -> anyhow::Result<()> {
         world.apply(update).map_err(|refused| anyhow!("{refused}"))?;
     }
     let records = world.finish_batch().records;
-    if !world.policy.has_host_firewall() {
-        if !knows_uplink && world.policy.has_host_endpoint_without_link() {
-            bail!(
-                "cannot load the host firewall: its HostEndpoint has no interfaceName, and records.db is lost or damaged"
-            );
-        }
-        return Ok(());
+    if world.policy.has_host_firewall() {
+        // The agent must begin a later epoch, so that it evaluates the connections that these rules accept. A full disk must
+        // not leave the host open, though.
+        load(&world, || drop(journal.as_mut().map(|journal| journal.persist(records))))?;
     }
+    if !knows_uplink && world.policy.has_host_endpoint_without_link() {
+        bail!(
+            "cannot load the rules of a HostEndpoint without interfaceName, because records.db is lost or damaged"
+        );
+    }
+    Ok(())
+}
 
+/// Loads the rules, unless the kernel has Tartan's. Calls `prepare` just before.
+fn load(world: &World, prepare: impl FnOnce()) -> anyhow::Result<()> {
     let mut kernel = Kernel::open(Marks::Node)?;
     let mut rows = Reconciler::new(NetnsRole::Node);
     rows.poll_events(&mut kernel, Instant::now())?;
     if rows.observed().rows.get(&Key::Ruleset).is_some() {
         return Ok(());
     }
-    // The agent must begin a later epoch, so that it evaluates the connections that these rules accept. A full disk must
-    // not leave the host open, though.
-    if let Some(journal) = &mut journal {
-        journal.persist(records).ok();
-    }
+    prepare();
     for scope in world.scopes() {
         let mut wanted = world.decide(&scope).choice.map(|choice| lower(&choice, None)).unwrap_or_default();
         wanted.retain(|row| matches!(row, Row::Ruleset(_) | Row::Element(_) | Row::Policy(_)));

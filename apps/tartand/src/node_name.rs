@@ -5,7 +5,7 @@ use std::fs;
 
 use anyhow::Context;
 use tartan_model::NodeName;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::config::{Config, StoreUrl};
 
@@ -16,15 +16,9 @@ pub(crate) const FILE: &str = "name.json";
 type KeptNames = BTreeMap<String, NodeName>;
 
 /// Returns the name with which this node has joined its store, if the host has been renamed since.
-pub(crate) fn before_renaming(config: &Config, has_changed_machine: bool) -> Option<NodeName> {
+pub(crate) fn before_renaming(config: &Config) -> Option<NodeName> {
     let name = read(config).remove(&store(config))?;
     if !config.is_named_by_host || name == config.node_name {
-        return None;
-    }
-    if has_changed_machine {
-        warn!(
-            "this machine may be a clone of node {name}, so it uses its own host name; if it is that node, set node_name to {name}"
-        );
         return None;
     }
     info!(

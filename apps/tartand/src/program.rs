@@ -122,9 +122,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
     let machine = Machine::find(config.machine.clone());
     let backup = restore_state(config)?;
     let mut identity = Identity::load_or_make(&config.state_dir, config.node_name.clone(), &machine)?;
-    if let Some(name) =
-        node_name::before_renaming(config, identity.has_changed_machine(&config.state_dir, &machine))
-    {
+    if let Some(name) = node_name::before_renaming(config) {
         identity = Identity { name, is_renamed: true, ..identity };
     }
     let metrics = Arc::new(Metrics::new());

@@ -17,7 +17,7 @@ const ATTEMPTS: usize = 3;
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns true if the member that owns the stored state answers on another machine. Call this only if the machine's
-/// IDs have changed, and before this agent listens on `port`.
+/// IDs or name have changed, and before this agent listens on `port`.
 pub(super) fn is_clone(identity: &Identity, start: Start, port: u16) -> anyhow::Result<bool> {
     let own = Own { node: identity.id, name: identity.name.clone(), machine: identity.machine.number() };
     // This `Mesh` only reads the stored records. Its outputs are dropped.

@@ -84,7 +84,8 @@ impl GossipCluster {
         events: EventSink,
     ) -> anyhow::Result<Arc<GossipCluster>> {
         let machine = Machine::find(config.machine.clone());
-        let may_be_copy = identity.has_changed_machine(&config.state_dir, &machine);
+        let may_be_copy = identity.has_changed_machine(&config.state_dir, &machine)
+            || identity.is_renamed && !identity.is_original;
         let files = Files::open(&config.state_dir, &config.run_dir, machine.boot)?;
         if may_be_copy
             && let SavedState::Member(start, _) = files.read()?

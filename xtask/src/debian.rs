@@ -50,6 +50,8 @@ pub(crate) const FOR_ALL_TESTS: &[&str] = &[
     "haproxy",
     "nginx",
     "unbound",
+    "keepalived",
+    "radvd",
 ];
 
 /// The dpkg-query output format. It lists each package twice, because a package may be requested with or without its

@@ -106,7 +106,6 @@ fn placeholder_uplink() -> anyhow::Result<Uplink> {
         mtu: Mtu::IPV6_MIN,
         addresses: vec!["127.0.0.1/8".parse()?, "::1/128".parse()?],
         public_addresses: Vec::new(),
-        accepts_routers: false,
         is_strict: false,
         preferred: None,
         by_default_route: false,

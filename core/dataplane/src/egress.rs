@@ -9,13 +9,14 @@
 
 mod rules;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use tartan_model::{Cidr, Family};
 
 use crate::nftables::KeyType::{Address, Prefix};
 use crate::nftables::{ByFamily, Data, Set, TableId};
-use crate::{RouteTable, RoutingRule, Row, by_family};
+use crate::{RouteTable, RoutingRule, Row, RulePriority, by_family};
 pub(crate) use rules::selected_connections;
 pub use rules::table;
 
@@ -38,7 +39,14 @@ static DESTINATIONS: ByFamily =
 /// Maps a pod to the source with which its packets leave this node.
 static SOURCES: ByFamily =
     by_family!("translations", |name, F| Set::new(name, &[Address(F)]).with(Data::Values(&[Address(F)])));
-/// Pairs each pod that this node serves with its egress address.
+/// Overrides [`SOURCES`] for some destinations of a pod.
+static EXCEPTIONS: ByFamily = by_family!("exceptions", |name, F| Set::new(name, &[Address(F), Prefix(F)])
+    .intervals()
+    .with(Data::Values(&[Address(F)])));
+/// Pairs pods of this node with the destinations that were steered until a moment ago.
+static FORMER: ByFamily =
+    by_family!("former", |name, F| Set::new(name, &[Address(F), Prefix(F)]).intervals());
+/// Pairs each pod that this node serves with its egress addresses.
 static SERVED: ByFamily = by_family!("served", |name, F| Set::new(name, &[Address(F); 2]));
 /// The destinations that are never steered, each range paired with itself.
 static EXEMPT: ByFamily = by_family!("exempt", |name, F| Set::new(name, &[Prefix(F); 2]).intervals());
@@ -52,7 +60,7 @@ pub static DIRECT_GATEWAYS: ByFamily = by_family!("direct", |name, F| Set::new(n
 pub static FLOATING: ByFamily = by_family!("floating", |name, F| Set::new(name, &[Address(F)]));
 
 /// Returns the rows that select the connections of a local pod to these destinations. The
-/// connections are dropped unless the pod is also [steered] or [served].
+/// connections are dropped unless the pod is also [translated], and [steered] if another node serves it.
 pub fn selected(pod: IpAddr, destinations: &[Cidr]) -> Vec<Row> {
     [vec![SELECTED.element(TABLE, (pod,))], destinations_of(pod, destinations)].concat()
 }
@@ -69,25 +77,42 @@ pub fn destinations_of(source: IpAddr, destinations: &[Cidr]) -> Vec<Row> {
     rows
 }
 
-/// Returns the rows that send the selected connections of a local pod to the gateway that `table` has a default route to.
-pub fn steered(pod: IpAddr, table: RouteTable) -> [Row; 4] {
+/// Returns the rows that send the selected connections of a local pod to the gateways that `table` has routes to.
+pub fn steered(pod: IpAddr, table: RouteTable, first: RulePriority) -> [Row; 3] {
     [
-        // Translating the source to itself keeps later chains from masquerading the connection.
-        SOURCES.element(TABLE, (pod, pod)),
-        Row::RoutingRule(RoutingRule::End(Family::of(pod))),
-        Row::RoutingRule(RoutingRule::SkipUnmarked(Family::of(pod))),
-        Row::RoutingRule(RoutingRule::Lookup { source: pod, table }),
+        Row::RoutingRule(RoutingRule::End(Family::of(pod), first)),
+        Row::RoutingRule(RoutingRule::SkipUnmarked(Family::of(pod), first)),
+        Row::RoutingRule(RoutingRule::Lookup { source: pod, table, first }),
     ]
 }
 
-/// Returns the rows that make this node the gateway of a pod, which may run on any node. `address` is the egress address
-/// in the family of `pod`.
-pub fn served(pod: IpAddr, address: IpAddr) -> [Row; 3] {
-    [
-        SELECTED.element(TABLE, (pod,)),
-        SOURCES.element(TABLE, (pod, address)),
-        SERVED.element(TABLE, (pod, address)),
-    ]
+/// Returns the rows that choose the source with which a pod's packets leave this node. The pod may run on any node. `sources`
+/// has ranges that do not overlap, each with its egress address, or with `None` if this node does not serve it.
+pub fn translated(pod: IpAddr, sources: &[(Cidr, Option<IpAddr>)]) -> Vec<Row> {
+    let sources = || sources.iter().filter(|(range, _)| range.family() == Family::of(pod));
+    let mut counts: BTreeMap<Option<IpAddr>, usize> = BTreeMap::new();
+    for (_, source) in sources() {
+        *counts.entry(*source).or_default() += 1;
+    }
+    // Elements with ranges are expensive, so the most frequent source needs none.
+    let Some((usual, _)) = counts.iter().max_by_key(|(_, count)| **count) else { return Vec::new() };
+    // Translating the source to itself keeps later chains from masquerading the connection.
+    let mut rows = vec![SELECTED.element(TABLE, (pod,)), SOURCES.element(TABLE, (pod, usual.unwrap_or(pod)))];
+    for (range, source) in sources().filter(|(_, source)| source != usual) {
+        rows.push(EXCEPTIONS.element(TABLE, (pod, *range, source.unwrap_or(pod))));
+    }
+    rows.extend(counts.keys().flatten().map(|source| SERVED.element(TABLE, (pod, *source))));
+    rows
+}
+
+/// Returns the rows that drop a local pod's connections which were steered to these destinations. NAT keeps its decision for a
+/// connection, so they would leave with the pod's address until their conntrack entries are deleted.
+pub fn formerly_steered(pod: IpAddr, destinations: &[Cidr]) -> Vec<Row> {
+    let mut rows = vec![SELECTED.element(TABLE, (pod,))];
+    for range in Cidr::aggregate(destinations.iter().copied()) {
+        rows.push(FORMER.element(TABLE, (pod, range)));
+    }
+    rows
 }
 
 /// Returns the rows that exempt the address pools, and the destinations that no router forwards to.

@@ -29,6 +29,7 @@ pub mod plain;
 pub mod policy;
 mod querier;
 mod reason;
+pub mod replies;
 pub mod reserved;
 mod route;
 mod routing_rule;
@@ -59,7 +60,7 @@ pub use nftables::Element;
 pub use ownership::{NetnsRole, Refusal, RefusalReason, guard};
 pub use reason::{Reason, reasons};
 pub use route::{NextHop, NextHops, Route, RouteKey, RouteKind, RouteTable};
-pub use routing_rule::RoutingRule;
+pub use routing_rule::{RoutingRule, RulePriority};
 pub use row::{
     Address, Fdb, Flood, Key, Link, LinkKind, Neighbor, NetnsToken, Peer, PortMac, Qdisc, Row, Scope, Sysctl,
     SysctlKey, TABLES,

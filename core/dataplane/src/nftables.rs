@@ -129,6 +129,7 @@ pub struct Base {
 pub enum BaseKind {
     Filter,
     Nat,
+    Route,
 }
 
 /// A netfilter hook.

@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 
 /// The priorities of Tartan's routing rules, and the IDs of its routing tables.
 pub const ROUTING: RangeInclusive<u32> = 8400..=8499;
+/// The tables among [`ROUTING`] that route the replies of load balancers.
+pub const REPLY_TABLES: RangeInclusive<u32> = 8496..=8499;
 
 /// Bits of the packet mark. Tartan's rules neither read nor write the conntrack mark.
 pub mod mark {
@@ -20,6 +22,8 @@ pub mod mark {
     pub const STRAY: u32 = 0x1000_0000;
     /// The packet must leave the cluster through an egress gateway.
     pub const EGRESS: u32 = 0x2000_0000;
+    /// The packet is a load balancer's reply that is about to be routed.
+    pub const REPLY: u32 = 0x4000_0000;
 }
 
 /// Priorities of base chains, lowest first. For comparison, conntrack runs at -200, DNAT at -100, most firewalls at 0
@@ -39,6 +43,9 @@ pub mod priority {
     /// Records DNS queries after the guards, and before DNAT.
     pub const LOOKUP_QUERIES: i32 = -295;
     pub const HOST_POLICY_UNTRACKED: i32 = -290;
+    /// Marks this host's own replies. The next chain removes the mark from all replies, before any filter sees them.
+    pub const OWN_REPLY_MARK: i32 = -160;
+    pub const REPLY_UNMARK: i32 = -159;
     /// Host policies run after conntrack and the table `mangle`, and before any translation on the same hook.
     pub const HOST_POLICY_BEFORE_NAT: i32 = -140;
     /// DNS redirection runs before the DNAT of Docker and of host ports, because the first DNAT rule that matches wins.
@@ -77,6 +84,8 @@ pub mod priority {
     pub const HOST_POLICY_INPUT: i32 = 120;
     /// Takes DNS answers after NAT has restored the address that the pod asked.
     pub const LOOKUP_ANSWERS: i32 = 200;
+    /// Marks forwarded replies after the reverse path filters of firewalls, which read the mark.
+    pub const REPLY_MARK: i32 = 250;
     /// Checks the source of packets for an egress gateway after all NAT.
     pub const EGRESS_GUARD: i32 = 300;
     /// Marks bridged frames after other programs' rules, which may overwrite the whole mark.

@@ -1,14 +1,48 @@
-//! Routing rules (ip-rule(8)), which choose another routing table for a pod's marked packets.
+//! Routing rules (ip-rule(8)), which choose another routing table for marked packets.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::Serialize;
-use tartan_model::Family;
+use tartan_model::{Family, ForeignRule};
 
 use crate::RouteTable;
+use crate::replies::MARK_MASK;
 use crate::reserved::ROUTING;
 use crate::reserved::mark::EGRESS;
+
+/// The priority of the first of Tartan's rules in a family.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub struct RulePriority(pub u32);
+
+impl RulePriority {
+    pub const USUAL: RulePriority = RulePriority(*ROUTING.start());
+
+    /// Returns the priority that puts Tartan's rules before all general rules of other programs, or the priority of a rule
+    /// that leaves no room. No fixed number does that, because a rule that is added without a priority, as wg-quick's are,
+    /// gets the one before all others (net/core/fib_rules.c, `fib_default_rule_pref`).
+    ///
+    /// # Errors
+    /// Fails if three consecutive priorities are not free before such a rule.
+    pub fn before(rules: &[ForeignRule], family: Family) -> Result<RulePriority, u32> {
+        let rules = || rules.iter().filter(|rule| rule.family == family);
+        let general = rules().filter(|rule| rule.is_general).map(|rule| rule.priority).min();
+        let Some(general) = general.filter(|priority| priority <= ROUTING.start()) else {
+            return Ok(RulePriority::USUAL);
+        };
+        let is_free = |first: &u32| rules().all(|rule| !(*first..=first + 2).contains(&rule.priority));
+        (1..general.saturating_sub(2)).rev().find(is_free).map(RulePriority).ok_or(general)
+    }
+
+    pub const fn last(self) -> u32 {
+        if self.0 == *ROUTING.start() { *ROUTING.end() } else { self.0 + 2 }
+    }
+
+    /// The inverse of [`RulePriority::last`].
+    pub const fn with_last(last: u32) -> RulePriority {
+        if last == *ROUTING.end() { RulePriority::USUAL } else { RulePriority(last.saturating_sub(2)) }
+    }
+}
 
 /// A routing rule with Tartan's protocol number. All of its values identify it, so it is replaced rather than changed.
 ///
@@ -18,26 +52,30 @@ use crate::reserved::mark::EGRESS;
 #[serde(rename_all = "snake_case")]
 pub enum RoutingRule {
     /// Does nothing. It is the target of [`RoutingRule::SkipUnmarked`].
-    End(Family),
+    End(Family, RulePriority),
     /// Continues at [`RoutingRule::End`] if the packet is not marked.
-    SkipUnmarked(Family),
+    SkipUnmarked(Family, RulePriority),
     /// Looks up the marked packets from `source` in `table`.
-    Lookup { source: IpAddr, table: RouteTable },
+    Lookup { source: IpAddr, table: RouteTable, first: RulePriority },
+    /// Looks up the [replies](crate::replies) with this mark in `table`.
+    Reply { family: Family, mark: u32, table: RouteTable, first: RulePriority },
 }
 
 impl RoutingRule {
     pub const fn family(self) -> Family {
         match self {
-            RoutingRule::End(family) | RoutingRule::SkipUnmarked(family) => family,
+            RoutingRule::End(family, _)
+            | RoutingRule::SkipUnmarked(family, _)
+            | RoutingRule::Reply { family, .. } => family,
             RoutingRule::Lookup { source, .. } => Family::of(source),
         }
     }
 
     pub const fn priority(self) -> u32 {
         match self {
-            RoutingRule::SkipUnmarked(_) => *ROUTING.start(),
-            RoutingRule::Lookup { .. } => *ROUTING.start() + 1,
-            RoutingRule::End(_) => *ROUTING.end(),
+            RoutingRule::SkipUnmarked(_, first) => first.0,
+            RoutingRule::Lookup { first, .. } => first.0 + 1,
+            RoutingRule::End(_, first) | RoutingRule::Reply { first, .. } => first.last(),
         }
     }
 }
@@ -47,13 +85,31 @@ impl fmt::Display for RoutingRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} rule priority {} ", self.family(), self.priority())?;
         match *self {
-            RoutingRule::End(_) => write!(f, "nop"),
-            RoutingRule::SkipUnmarked(family) => {
-                write!(f, "fwmark 0/{EGRESS:#x} goto {}", RoutingRule::End(family).priority())
-            }
-            RoutingRule::Lookup { source, table } => {
+            RoutingRule::End(..) => write!(f, "nop"),
+            RoutingRule::SkipUnmarked(_, first) => write!(f, "fwmark 0/{EGRESS:#x} goto {}", first.last()),
+            RoutingRule::Lookup { source, table, .. } => {
                 write!(f, "from {source} fwmark {EGRESS:#x}/{EGRESS:#x} lookup {}", table.id())
             }
+            RoutingRule::Reply { mark, table, .. } => {
+                write!(f, "fwmark {mark:#x}/{MARK_MASK:#x} lookup {}", table.id())
+            }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_precede_general_rules_and_skip_no_others() {
+        let before = |rules: &[(u32, bool)]| {
+            let rule = |&(priority, is_general)| ForeignRule { family: Family::Ipv4, priority, is_general };
+            RulePriority::before(&rules.iter().map(rule).collect::<Vec<_>>(), Family::Ipv4)
+        };
+        assert_eq!(before(&[(100, false), (32_766, true)]), Ok(RulePriority::USUAL));
+        assert_eq!(before(&[(8398, true), (8399, true)]), Ok(RulePriority(8395)));
+        assert_eq!(before(&[(98, false), (100, true)]), Ok(RulePriority(95)));
+        assert_eq!(before(&[(3, true)]), Err(3));
     }
 }

@@ -102,8 +102,7 @@ pub struct Sysctl {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SysctlKey {
-    /// `net.ipv6.conf.LINK.accept_ra`: 2 keeps a default route from router advertisements while forwarding is on. This
-    /// variant sorts before the forwarding sysctls, so it is set first and the route is never lost.
+    /// `net.ipv6.conf.LINK.accept_ra`: 2 keeps a default route from router advertisements while forwarding is on.
     AcceptRa(IfName),
     /// `net.ipv4.ip_forward`.
     Ipv4Forward,
@@ -122,6 +121,10 @@ pub enum SysctlKey {
     LinkRpFilter(IfName),
     /// `net.ipv4.conf.LINK.rp_filter` of the uplink.
     UplinkRpFilter(IfName),
+    /// `net.ipv4.conf.LINK.src_valid_mark` of one of Tartan's links: 1 makes `rp_filter` follow the rules for the packet's mark.
+    LinkValidMark(IfName),
+    /// `net.ipv4.conf.LINK.src_valid_mark` of the uplink.
+    UplinkValidMark(IfName),
     /// `net.ipv4.conf.LINK.route_localnet` of one of Tartan's links: 1 lets the node reach pods from 127.0.0.1 and
     /// accept their replies (net/ipv4/route.c, `__mkroute_output` and `ip_route_input_slow`).
     RouteLocalnet(IfName),
@@ -169,6 +172,9 @@ impl SysctlKey {
             SysctlKey::LinkRpFilter(link) | SysctlKey::UplinkRpFilter(link) => {
                 format!("net/ipv4/conf/{link}/rp_filter")
             }
+            SysctlKey::LinkValidMark(link) | SysctlKey::UplinkValidMark(link) => {
+                format!("net/ipv4/conf/{link}/src_valid_mark")
+            }
             SysctlKey::DisableIpv6(link) => format!("net/ipv6/conf/{link}/disable_ipv6"),
             SysctlKey::RouteLocalnet(link) => format!("net/ipv4/conf/{link}/route_localnet"),
             SysctlKey::RouteAllLocalnet => "net/ipv4/conf/all/route_localnet".into(),
@@ -195,6 +201,7 @@ impl SysctlKey {
             SysctlKey::AcceptRa(link)
             | SysctlKey::UplinkForward(link)
             | SysctlKey::UplinkRpFilter(link)
+            | SysctlKey::UplinkValidMark(link)
             | SysctlKey::Ipv4ProxyDelay(link)
             | SysctlKey::Ipv6ProxyDelay(link) => Some(link),
             _ => self.managed_link(),
@@ -207,11 +214,13 @@ impl SysctlKey {
         match self {
             SysctlKey::LinkForward(link)
             | SysctlKey::LinkRpFilter(link)
+            | SysctlKey::LinkValidMark(link)
             | SysctlKey::DisableIpv6(link)
             | SysctlKey::RouteLocalnet(link) => Some(link),
             SysctlKey::AcceptRa(_)
             | SysctlKey::UplinkForward(_)
             | SysctlKey::UplinkRpFilter(_)
+            | SysctlKey::UplinkValidMark(_)
             | SysctlKey::Ipv4Forward
             | SysctlKey::Ipv6Forward
             | SysctlKey::RouteAllLocalnet

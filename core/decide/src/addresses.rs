@@ -33,7 +33,27 @@ pub(crate) fn node_with_address(world: &World, address: IpAddr) -> Option<NodeId
     let outer = world.peers.iter().find(|node| has_it(node)).map(|node| node.id);
     let own = || world.local.node().filter(has_it).map(|node| node.id);
     let inner = || node_in_block(world, address);
-    outer.or_else(own).or_else(inner).or_else(|| node_with_unpublished_address(world, address))
+    let further = || node_with_further_address(world, address);
+    outer
+        .or_else(own)
+        .or_else(inner)
+        .or_else(further)
+        .or_else(|| node_with_unpublished_address(world, address))
+}
+
+/// Returns the node that has an address on any interface. Several nodes can have the same one, and then this node comes first.
+fn node_with_further_address(world: &World, address: IpAddr) -> Option<NodeId> {
+    let own = world.local.interfaces();
+    if own.with_address(address).is_some() && world.networks.containing(address).is_none() {
+        return Some(world.local.id());
+    }
+    let released = own.released.contains(&address).then(|| world.local.id());
+    // An address in a pod range is left from a previous network.
+    world
+        .peers
+        .with_interface_address(address)
+        .or(released)
+        .filter(|_| world.networks.containing(address).is_none())
 }
 
 /// Returns the node that has an address in one of its blocks for itself.
@@ -63,9 +83,15 @@ fn node_with_unpublished_address(world: &World, address: IpAddr) -> Option<NodeI
         .map(|node| node.id)
 }
 
-/// Returns the node addresses that are known from this node's router links and from HostEndpoints.
-pub(crate) fn unpublished_addresses(world: &World) -> BTreeMap<IpAddr, NodeId> {
-    let own = world.local.router_link_addresses().map(|address| (address, world.local.id()));
+/// Returns the node addresses that are known from the nodes' interfaces, this node's router links and HostEndpoints.
+pub(crate) fn further_addresses(world: &World) -> BTreeMap<IpAddr, NodeId> {
+    let listed = world
+        .peers
+        .iter()
+        .flat_map(|node| node.interfaces.addresses())
+        .chain(world.local.interfaces().addresses());
+    let listed = listed.filter_map(|address| Some((address, node_with_further_address(world, address)?)));
+    let own = listed.chain(world.local.router_link_addresses().map(|address| (address, world.local.id())));
     let known = world.policy.hosts().all();
     if known.is_empty() {
         return own.collect();
@@ -101,6 +127,7 @@ pub(crate) fn is_own_address(world: &World, address: IpAddr) -> bool {
     let blocks = world.ipam.owned_by(&local).iter();
     let uplink = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
     let outer = uplink.chain(world.local.router_links().iter().flat_map(|link| &link.addresses));
+    let outer = outer.chain(world.local.interfaces().links.iter().flat_map(|link| &link.addresses));
     // Looking through this node's blocks first is much faster than searching those of all nodes.
     let is_in_block =
         { blocks }.any(|(_, block)| block.contains(address) && is_of_node(world, &local, block, address));

@@ -61,6 +61,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         }
         Update::Nat(nat) => all_dirty_if(world.local.set_nat(nat), world),
         Update::RouterLinks(links) => cluster::set_router_links(world, links),
+        Update::Host(host) => cluster::set_host(world, host),
         Update::Sleeve(end) => {
             invalidate_local_hosts(world);
             all_dirty_if(world.local.set_sleeve(end), world)

@@ -348,6 +348,7 @@ mod tests {
             id: NodeId::from_bytes([number; 16]),
             name: format!("n{number}").parse().unwrap(),
             addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
+            interfaces: tartan_model::Interfaces::default(),
             public_addresses: Vec::new(),
             nat: Vec::new(),
             mtu: Mtu::ETHERNET,

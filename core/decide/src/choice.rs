@@ -64,12 +64,12 @@ pub enum Choice {
 pub struct NodeChoice {
     /// The settings of the table for Services, if the node needs it.
     pub services: Option<tartan_dataplane::services::Options>,
+    /// The interfaces through which the replies of load balancers are routed.
+    pub reply_links: Vec<IfName>,
     /// True if the node needs the table for egress gateways.
     pub has_gateways: bool,
     /// The address families for which forwarding is enabled.
     pub forward: Vec<Family>,
-    /// The link that must keep accepting IPv6 router advertisements although forwarding is enabled.
-    pub accept_ra: Option<IfName>,
     /// The links on which unencapsulated IPv4 packets for pods arrive. Forwarding is enabled on each of them.
     pub forward_from: Vec<IfName>,
     /// The link that needs loose reverse path filtering. A peer may switch paths before this node does, so replies can

@@ -12,7 +12,6 @@ use tartan_objects::label::POD_NAME_LABEL;
 use tartan_objects::network::Network;
 
 use crate::ipam::request::has_pool;
-use crate::networks::egress::without;
 use crate::policy::endpoints::EndpointId;
 use crate::{Condition, Refused, World};
 
@@ -137,7 +136,7 @@ pub(crate) fn extra_sources(world: &World, endpoint: &Endpoint) -> Result<Vec<Ci
             let node = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
             let node = node.map(|address| Cidr::host(address.address()));
             let taken: Vec<Cidr> = others.flat_map(Network::ranges).chain(node).collect();
-            Ok(ranges.iter().flat_map(|range| without(*range, &taken)).collect())
+            Ok(ranges.iter().flat_map(|range| range.without(&taken)).collect())
         }
     }
 }

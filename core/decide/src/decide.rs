@@ -61,9 +61,6 @@ fn decide_node(world: &World) -> Decision {
     };
     let is_served = |family: &Family| served.iter().any(|network| world.ipam.carries(network, *family));
     let forward: Vec<Family> = Family::ALL.into_iter().filter(is_served).collect();
-    // With forwarding enabled, the kernel ignores router advertisements unless `accept_ra` is 2 (ip-sysctl: accept_ra).
-    let accepts = world.local.uplink().filter(|uplink| uplink.accepts_routers);
-    let accept_ra = accepts.filter(|_| forward.contains(&Family::Ipv6)).map(|uplink| uplink.name.clone());
     let is_direct = |network: &&&Network| network.paths.contains(&Path::Direct);
     let direct = served.iter().filter(is_direct).any(|network| world.ipam.carries(network, Family::Ipv4));
     let tunnelled = served.iter().filter(|network| network.paths.contains(&Path::Vxlan));
@@ -74,18 +71,17 @@ fn decide_node(world: &World) -> Decision {
     let links = world.local.uplink().into_iter().map(|uplink| &uplink.name);
     let links = links.chain(world.local.router_links().iter().map(|link| &link.name));
     let mut forward_from = Vec::new();
-    for link in links.chain(services::reach::ipv4_links(world)) {
+    for link in links.chain(services::reach::ipv4_links(world)).chain(&world.gateways.steering().links) {
         if forward.contains(&Family::Ipv4) && !forward_from.contains(link) {
             forward_from.push(link.clone());
         }
     }
     let by_routers = world.local.router_links().iter().flat_map(|link| &link.addresses);
     let name_servers = dns::name_servers(world);
-    let own_addresses: Vec<IpAddr> = own.iter().flat_map(Node::all_addresses).collect();
+    let own_addresses: Vec<IpAddr> = own.iter().flat_map(Node::host_addresses).collect();
     let choice = NodeChoice {
         enable_ipv6_on_lo: on_loopback && world.local.marks_addresses()
             || name_servers.iter().any(IpAddr::is_ipv6),
-        accept_ra,
         forward_from,
         forward,
         loose_rp_filter_on: world
@@ -120,6 +116,7 @@ fn decide_node(world: &World) -> Decision {
         name_servers,
         fallback_resolvers: dns::fallback_resolvers(world),
         services: world.services.table().cloned(),
+        reply_links: world.services.reply_links().to_vec(),
         has_gateways: world.gateways.is_active(),
         has_internal_pods: world.workloads.interfaces().any(Endpoint::is_internal),
         open_store: open_store::servers(world),
@@ -128,7 +125,16 @@ fn decide_node(world: &World) -> Decision {
     // The node's previous entry names the addresses that it has borrowed. That entry stays until they are known again.
     let knows_loans =
         world.local.in_sync() || !world.ipam.own_blocks().any(|(_, block)| tartan_ipam::is_small(block));
-    let with_loans = |own: Node| Node { loans: world.ipam.loans.published(), ..own };
+    // Only egress gateways depend on other nodes' routes, and a VPN can have one for each of its hosts.
+    let with_loans = |own: Node| Node {
+        loans: world.ipam.loans.published(),
+        interfaces: if world.objects.has_gateways() {
+            own.interfaces
+        } else {
+            own.interfaces.without_routes()
+        },
+        ..own
+    };
     let no_uplink = world.local.no_uplink().into_iter().cloned().map(Condition::NoUplink);
     Decision {
         choice: Some(Choice::Node(choice)),
@@ -334,7 +340,10 @@ fn decide_peer(world: &World, id: &NodeId) -> Decision {
         peer.all_addresses().filter(|address| !of_pod(address) && !is_elsewhere(address)).collect();
     let blackholed = paths::blackholed_blocks(world, id);
     let is_admitted = !world.workloads.reports_own_pods();
-    let open_store = open_store::aliases(world, &addresses);
+    let further =
+        peer.interfaces.addresses().filter(|address| !of_pod(address) && !addresses.contains(address));
+    let open_store =
+        open_store::aliases(world, &addresses.iter().copied().chain(further).collect::<Vec<_>>());
     decision.choice =
         Some(Choice::Peer(PeerChoice { id: *id, addresses, is_admitted, open_store, routes, blackholed }));
     decision

@@ -3,6 +3,8 @@
 //! Everything is derived at the end of a batch. Decisions read only the derived state.
 
 pub(crate) mod choice;
+pub(crate) mod class;
+pub(crate) mod conflicts;
 pub(crate) mod objects;
 pub(crate) mod selection;
 mod steering;
@@ -12,10 +14,11 @@ use std::mem;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::{AttachmentKey, Cidr, Name, NodeId};
+use tartan_model::{AttachmentKey, Cidr, Endpoint, Name, NodeId};
 
 use crate::maps::{assign, put};
 use crate::{Effects, Scope, ServiceUpdate, Update, World};
+use class::{Class, Translation};
 use objects::{Catalog, Gateway};
 pub(crate) use steering::Steering;
 
@@ -26,14 +29,18 @@ pub enum GatewayUpdate {
     Elected(BTreeMap<Name, NodeId>),
     /// Whether the kernel has the table for egress gateways.
     Loaded(bool),
+    /// The translations of local pods that a previous agent has left in the kernel.
+    Restored(Vec<(IpAddr, Translation)>),
+    /// The conntrack entries of this many [former translations](Gateways::former) are deleted.
+    Swept(usize),
 }
 
 /// The part of the table that concerns one other node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct RemoteNode {
     addresses: Vec<IpAddr>,
-    /// The addresses of the pods for whose gateway this node is a candidate, each with the gateway's index.
-    pods: BTreeMap<IpAddr, usize>,
+    /// The addresses of the pods for one of whose gateways this node is a candidate.
+    pods: BTreeMap<IpAddr, Arc<Class>>,
 }
 
 /// The results that the next batch must recompute.
@@ -50,11 +57,20 @@ pub struct Gateways {
     elected: BTreeMap<Name, NodeId>,
     is_loaded: bool,
     catalog: Catalog,
-    /// The selected interfaces of this node, each with the index of its gateway.
-    local: BTreeMap<AttachmentKey, usize>,
+    /// The classes by the indexes of their gateways.
+    classes: BTreeMap<Vec<usize>, Arc<Class>>,
+    /// The selected interfaces of this node.
+    local: BTreeMap<AttachmentKey, Arc<Class>>,
+    /// The translation of each selected address of this node's pods.
+    translations: BTreeMap<IpAddr, Translation>,
+    former: Vec<(IpAddr, Translation)>,
+    /// The translations of a previous agent, until this one knows the cluster.
+    restored: Vec<(IpAddr, Translation)>,
     remote: BTreeMap<NodeId, RemoteNode>,
     steering: Steering,
     reassignments: u64,
+    /// The number of entries in `former` that the end of the batch removes.
+    swept: usize,
     stale: Stale,
     /// True while the update of a node is applied. It matters only if it has effects, which a health report does not.
     is_node_update: bool,
@@ -63,7 +79,7 @@ pub struct Gateways {
 impl Gateways {
     /// Returns true if this node needs the table for egress gateways.
     pub fn is_active(&self) -> bool {
-        !self.catalog.gateways.is_empty()
+        !self.catalog.gateways.is_empty() || !self.former.is_empty()
     }
 
     pub fn is_loaded(&self) -> bool {
@@ -77,6 +93,15 @@ impl Gateways {
     /// Returns a number that changes whenever the source address of another node's pod may have changed.
     pub fn reassignments(&self) -> u64 {
         self.reassignments
+    }
+
+    pub fn translations(&self) -> &BTreeMap<IpAddr, Translation> {
+        &self.translations
+    }
+
+    /// Returns the previous translations of local pods that conntrack entries may still have, oldest first.
+    pub fn former(&self) -> &[(IpAddr, Translation)] {
+        &self.former
     }
 
     /// Returns the gateways in the order of their names, which is their precedence.
@@ -99,9 +124,9 @@ impl Gateways {
         if gateway.candidates.contains(&node) { Some(node) } else { None }
     }
 
-    /// Returns the gateway that selects an interface of this node.
-    pub(crate) fn of_interface(&self, key: &AttachmentKey) -> Option<&Gateway> {
-        self.all().get(*self.local.get(key)?)
+    /// Returns the gateways that select an interface of this node, if there are any.
+    pub(crate) fn of_interface(&self, key: &AttachmentKey) -> Option<&Arc<Class>> {
+        self.local.get(key)
     }
 
     /// Returns the selected destinations of a local interface, or `None` if this node has no table.
@@ -109,20 +134,35 @@ impl Gateways {
         if !self.is_active() {
             return None;
         }
-        Some(self.of_interface(key).map(|gateway| gateway.destinations.clone()).unwrap_or_default())
+        Some(self.of_interface(key).map(|class| class.destinations.clone()).unwrap_or_default())
     }
 
-    /// Returns the addresses of other nodes' pods for whose gateway this node is a candidate.
-    pub(crate) fn remote_pods(&self) -> impl Iterator<Item = (IpAddr, &Gateway)> {
-        self.remote.values().flat_map(|node| self.pods_of(node))
+    /// Returns the addresses of other nodes' pods for one of whose gateways this node is a candidate.
+    pub(crate) fn remote_pods(&self) -> impl Iterator<Item = (&IpAddr, &Arc<Class>)> {
+        self.remote.values().flat_map(|node| &node.pods)
     }
 
-    fn pods_of<'a>(&'a self, node: &'a RemoteNode) -> impl Iterator<Item = (IpAddr, &'a Gateway)> {
-        node.pods.iter().filter_map(|(address, index)| Some((*address, self.all().get(*index)?)))
+    fn class(&mut self, indexes: Vec<usize>) -> Arc<Class> {
+        let gateways = &self.catalog.gateways;
+        self.classes
+            .entry(indexes)
+            .or_insert_with_key(|indexes| Arc::new(Class::new(gateways, indexes)))
+            .clone()
     }
 
     pub(crate) fn scopes(&self) -> impl Iterator<Item = Scope> {
         self.remote.keys().copied().map(Scope::GatewayClients).chain([Scope::Gateways])
+    }
+
+    /// Replaces the translations of local pods, and keeps the previous ones that the kernel has used. `pods` has all addresses.
+    fn set_translations(&mut self, translations: BTreeMap<IpAddr, Translation>, pods: &BTreeSet<IpAddr>) {
+        self.former.drain(..mem::take(&mut self.swept).min(self.former.len()));
+        let previous = mem::replace(&mut self.translations, translations);
+        for (pod, old) in previous.into_iter().chain(mem::take(&mut self.restored)) {
+            if self.is_loaded && pods.contains(&pod) && self.translations.get(&pod) != Some(&old) {
+                self.former.push((pod, old));
+            }
+        }
     }
 
     /// Applies an update. The end of the batch finds its effects, so the result only makes sure that one follows.
@@ -130,6 +170,8 @@ impl Gateways {
         match update {
             GatewayUpdate::Elected(elected) => self.elected = elected,
             GatewayUpdate::Loaded(is_loaded) => self.is_loaded = is_loaded,
+            GatewayUpdate::Restored(translations) => self.restored = translations,
+            GatewayUpdate::Swept(count) => self.swept = count,
         }
         Scope::Gateways
     }
@@ -172,7 +214,8 @@ impl Gateways {
 /// Ends a batch of updates, and returns the scopes that it has made dirty.
 pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     let was_active = world.gateways.is_active();
-    if !was_active && (!world.objects.has_gateways() || !world.local.is_ready()) {
+    let has_work = world.objects.has_gateways() || !world.gateways.restored.is_empty();
+    if !was_active && (!has_work || !world.local.is_ready()) {
         world.gateways.mark_all_stale();
         return BTreeSet::new();
     }
@@ -183,6 +226,7 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
         if catalog.gateways != world.gateways.catalog.gateways {
             // The indexes of the gateways may have changed too.
             stale.all_nodes = true;
+            world.gateways.classes.clear();
             world.gateways.reassignments += 1;
             dirty.extend(world.gateways.scopes());
             dirty.extend(world.gateways.local.keys().cloned().map(Scope::Endpoint));
@@ -204,6 +248,9 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     if was_active != world.gateways.is_active() {
         dirty.extend(world.scopes());
     }
+    if !world.gateways.is_active() {
+        world.gateways.remote.clear();
+    }
     dirty
 }
 
@@ -212,16 +259,15 @@ fn refresh_remote(world: &mut World, id: NodeId) -> bool {
     let mut new = None;
     if let Some(node) = world.peers.get(&id)
         && id != world.local.id()
-        && world.gateways.is_active()
     {
-        new = Some(RemoteNode {
-            addresses: node.all_addresses().collect(),
-            pods: selection::served_on(world, id),
-        });
+        let addresses = node.host_addresses().collect();
+        let served = selection::served_on(world, id).into_iter();
+        let pods = served.map(|(pod, indexes)| (pod, world.gateways.class(indexes))).collect();
+        new = Some(RemoteNode { addresses, pods });
     }
     let gateways = &mut world.gateways;
     if let (Some(old), Some(new)) = (gateways.remote.get(&id), &new)
-        && old.pods.iter().any(|(pod, index)| new.pods.get(pod).is_some_and(|other| other != index))
+        && old.pods.iter().any(|(pod, class)| new.pods.get(pod).is_some_and(|other| other != class))
     {
         gateways.reassignments += 1;
     }
@@ -230,18 +276,34 @@ fn refresh_remote(world: &mut World, id: NodeId) -> bool {
 
 /// Selects this node's pods again, and chooses their ways out.
 fn refresh_local(world: &mut World, dirty: &mut BTreeSet<Scope>) {
+    let select =
+        |it: &Endpoint| (it.key.clone(), it.addresses.clone(), selection::of_local(world, it).collect());
+    let selections: Vec<(AttachmentKey, Vec<IpAddr>, Vec<usize>)> =
+        world.workloads.interfaces().map(select).collect();
+    let own = world.local.id();
+    let gateways = &mut world.gateways;
     let mut local = BTreeMap::new();
-    for endpoint in world.workloads.interfaces() {
-        let index = selection::of_local(world, endpoint).next();
-        if index != world.gateways.local.get(&endpoint.key).copied() {
-            dirty.insert(Scope::Endpoint(endpoint.key.clone()));
+    let mut by_class: BTreeMap<&[usize], Translation> = BTreeMap::new();
+    let mut translations = BTreeMap::new();
+    for (key, addresses, indexes) in &selections {
+        let class = (!indexes.is_empty()).then(|| gateways.class(indexes.clone()));
+        if class.as_ref() != gateways.local.get(key) {
+            dirty.insert(Scope::Endpoint(key.clone()));
         }
-        local.extend(index.map(|index| (endpoint.key.clone(), index)));
+        let Some(class) = class else { continue };
+        let translation = by_class.entry(indexes).or_insert_with(|| {
+            Translation::new(gateways.all(), &class.shares, |gateway| gateways.active(gateway) == Some(own))
+        });
+        translations.extend(addresses.iter().map(|address| (*address, translation.clone())));
+        local.insert(key.clone(), class);
     }
-    world.gateways.local = local;
+    gateways.local = local;
+    gateways.set_translations(translations, &selections.iter().flat_map(|it| &it.1).copied().collect());
     let steering = Steering::new(world);
-    if steering.announced != world.gateways.steering.announced {
-        // The node's scope stands for its BGP speaker.
+    if (&steering.announced, &steering.links)
+        != (&world.gateways.steering.announced, &world.gateways.steering.links)
+    {
+        // The node's scope also stands for its BGP speaker.
         dirty.insert(Scope::Node);
     }
     if assign(&mut world.gateways.steering, steering) {

@@ -52,6 +52,7 @@ pub use choice::{
 };
 pub use condition::Condition;
 pub use dns::AddressOwner;
+pub use gateways::class::Translation;
 pub use gateways::{GatewayUpdate, Gateways};
 pub use ipam::blocks::{NoFreeBlock, PoolBlocks};
 pub use ipam::previous::PreviousAddresses;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_model::{
-    Cidr, IfName, InterfaceAddress, KNOWN_KINDS, Mtu, NatAddress, NoUplink, Node, NodeId, NodeName, Port,
-    RouterLink, SleeveEnd, Uplink, WireGuardEnd,
+    Cidr, HostNetwork, IfName, InterfaceAddress, Interfaces, KNOWN_KINDS, Mtu, NatAddress, NoUplink, Node,
+    NodeId, NodeName, Port, RouterLink, SleeveEnd, Uplink, WireGuardEnd,
 };
 
 use crate::Objects;
@@ -28,6 +28,9 @@ pub struct LocalNode {
     no_uplink: Option<NoUplink>,
     /// The NAT in front of this node, as other members of the mesh observe it.
     nat: Vec<NatAddress>,
+    host: HostNetwork,
+    /// The part of `host` that other nodes learn.
+    interfaces: Interfaces,
     /// Other links on which BGP routers are reached.
     router_links: Vec<RouterLink>,
     /// The ranges that Kubernetes assigned to this node (`spec.podCIDRs`).
@@ -59,6 +62,8 @@ impl LocalNode {
             uplink: None,
             no_uplink: Some(NoUplink::Unseen),
             nat: Vec::new(),
+            host: HostNetwork::default(),
+            interfaces: Interfaces::default(),
             router_links: Vec::new(),
             pod_cidrs: Vec::new(),
             sleeve: None,
@@ -96,6 +101,7 @@ impl LocalNode {
             id,
             name,
             addresses,
+            interfaces: self.interfaces.clone(),
             public_addresses,
             nat: self.nat.clone(),
             mtu,
@@ -136,6 +142,19 @@ impl LocalNode {
         self.uplink.iter().flat_map(|uplink| &uplink.addresses)
     }
 
+    pub fn host(&self) -> &HostNetwork {
+        &self.host
+    }
+
+    pub(crate) fn interfaces(&self) -> &Interfaces {
+        &self.interfaces
+    }
+
+    pub(crate) fn set_host(&mut self, host: HostNetwork) -> bool {
+        self.interfaces = host.published();
+        assign(&mut self.host, host)
+    }
+
     pub fn router_links(&self) -> &[RouterLink] {
         &self.router_links
     }
@@ -145,10 +164,12 @@ impl LocalNode {
         self.router_links.iter().flat_map(|link| &link.addresses).map(InterfaceAddress::address)
     }
 
-    /// Returns the uplink or router link that has one of these addresses.
+    /// Returns the interface that has one of these addresses.
     pub(crate) fn link_with(&self, addresses: &[IpAddr]) -> Option<IfName> {
         let uplink = self.uplink.iter().map(|uplink| (&uplink.name, &uplink.addresses));
-        let mut links = uplink.chain(self.router_links.iter().map(|link| (&link.name, &link.addresses)));
+        let to_routers = self.router_links.iter().map(|link| (&link.name, &link.addresses));
+        let mut links =
+            uplink.chain(to_routers).chain(self.host.links.iter().map(|link| (&link.name, &link.addresses)));
         let found = links.find(|(_, own)| own.iter().any(|own| addresses.contains(&own.address())));
         found.map(|(name, _)| name.clone())
     }

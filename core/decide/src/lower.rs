@@ -66,14 +66,12 @@ fn lower_node(node: &NodeChoice) -> Vec<Row> {
         Family::Ipv4 => SysctlKey::Ipv4Forward,
         Family::Ipv6 => SysctlKey::Ipv6Forward,
     });
-    let accept =
-        node.accept_ra.iter().map(|link| Sysctl { key: SysctlKey::AcceptRa(link.clone()), value: 2 });
     let from =
         node.forward_from.iter().filter(|_| node.egress.is_some()).cloned().map(SysctlKey::UplinkForward);
     let loose = node.loose_rp_filter_on.iter().cloned().map(SysctlKey::UplinkRpFilter);
     let loopback =
         node.enable_ipv6_on_lo.then_some(Sysctl { key: SysctlKey::DisableIpv6(IfName::LOOPBACK), value: 0 });
-    let by_link = accept.chain(loose.map(|key| Sysctl { key, value: RP_FILTER_LOOSE })).chain(loopback);
+    let by_link = loose.map(|key| Sysctl { key, value: RP_FILTER_LOOSE }).chain(loopback);
     let sysctls = by_link.chain(forward.chain(from).map(|key| Sysctl { key, value: 1 })).map(Row::Sysctl);
     let mut rows = lower_egress(node);
     rows.extend(node.name_servers.iter().map(|address| own_address(&IfName::LOOPBACK, *address)));
@@ -142,6 +140,9 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
         no_tunnels: !out.masquerade.is_empty() && node.tunnels.is_empty(),
     });
     let mut features: Vec<_> = node.services.iter().map(tartan_dataplane::services::table).collect();
+    if !node.reply_links.is_empty() {
+        features.push(tartan_dataplane::replies::table(&node.reply_links));
+    }
     if node.has_gateways {
         features.push(tartan_dataplane::egress::table());
     }

@@ -17,6 +17,8 @@ pub struct Peers {
     nodes: BTreeMap<NodeId, Box<Node>>,
     /// The nodes behind each public (NAT) address. Tunnel packets cannot distinguish nodes that share one.
     by_public_address: BTreeMap<IpAddr, BTreeSet<NodeId>>,
+    /// The addresses of all nodes' interfaces, each with its node.
+    interface_addresses: BTreeSet<(IpAddr, NodeId)>,
     /// The public keys that nodes publish, each with its node.
     keys: BTreeSet<(PublicKey, NodeId)>,
     /// Packet loss and MTU limits that probes or the sleeve have detected.
@@ -31,6 +33,7 @@ impl Peers {
             local,
             nodes: BTreeMap::new(),
             by_public_address: BTreeMap::new(),
+            interface_addresses: BTreeSet::new(),
             keys: BTreeSet::new(),
             path_states: BTreeMap::new(),
             encryption_states: BTreeMap::new(),
@@ -66,6 +69,14 @@ impl Peers {
     pub(crate) fn sharing_address(&self, address: IpAddr, except: NodeId) -> impl Iterator<Item = NodeId> {
         let nodes = self.by_public_address.get(&address).into_iter().flatten().copied();
         nodes.filter(move |id| *id != except && *id != self.local)
+    }
+
+    /// Returns a peer that has an address on any interface, or else one that has just released it.
+    pub(crate) fn with_interface_address(&self, address: IpAddr) -> Option<NodeId> {
+        let [first, last] = [0, u8::MAX].map(|byte| NodeId::from_bytes([byte; 16]));
+        let ids = self.interface_addresses.range((address, first)..=(address, last)).map(|(_, id)| id);
+        let nodes = ids.filter(|id| **id != self.local).filter_map(|id| self.get(id));
+        nodes.min_by_key(|node| !node.holds(address)).map(|node| node.id)
     }
 
     /// Returns the other nodes that publish one of this node's keys.
@@ -121,6 +132,9 @@ impl Peers {
                 }
             }
         }
+        for address in old.iter().flat_map(|old| old.interfaces.addresses()) {
+            self.interface_addresses.remove(&(address, id));
+        }
         for key in old.iter().flat_map(Node::keys) {
             self.keys.remove(&(key, id));
         }
@@ -128,6 +142,7 @@ impl Peers {
             if let Some(other) = self.nodes.values().next() {
                 node.labels.share_with(&other.labels);
             }
+            self.interface_addresses.extend(node.interfaces.addresses().map(|address| (address, id)));
             self.keys.extend(node.keys().map(|key| (key, id)));
             for address in &node.public_addresses {
                 self.by_public_address.entry(*address).or_default().insert(id);

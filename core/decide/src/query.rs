@@ -73,8 +73,8 @@ pub use forecast::{
 pub use forwarding::direct_uplink;
 pub use gateways::{
     GatewayElection, GatewayFitness, gateway_addresses, gateway_conflict, gateway_election,
-    gateways_with_service_addresses, needs_bgp_for_gateways, report_gateways, source_changes, split_gateway,
-    vacant_gateways,
+    gateways_with_service_addresses, needs_bgp_for_gateways, report_gateways, set_gateway_age,
+    source_changes, split_gateway, vacant_gateways,
 };
 pub use proxy::{answer_proxy, has_request_rules, pods_needing_proxy, proxied_pods};
 pub use report::{
@@ -85,4 +85,4 @@ pub use report::{
 pub use resolve::stranded_pods;
 pub use services::{complete_services, health_checks, report_services, service_addresses, waiting_services};
 pub use survey::{has_staged_policies, with_staged};
-pub use translations::{Translation, TranslationCheck, local_translations};
+pub use translations::TranslationCheck;

@@ -8,6 +8,7 @@ pub(crate) mod definitions;
 mod members;
 pub(crate) mod node;
 pub(crate) mod reach;
+mod replies;
 pub(crate) mod routes;
 mod selection;
 
@@ -18,7 +19,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use tartan_dataplane::services::Options;
-use tartan_model::{Cidr, HostLinks, NodeId, ObjectName, Protocol};
+use tartan_model::{Cidr, IfName, NodeId, ObjectName, Protocol};
 use tartan_objects::object::PolicyObjectKind;
 use tartan_services::{EndpointSlice, Readiness, Service, ServiceProxy};
 
@@ -58,7 +59,6 @@ pub enum ServiceUpdate {
     Loaded(bool),
     /// Whether kube-proxy also runs on this node.
     OtherProxy(bool),
-    HostLinks(HostLinks),
     /// The LoadBalancer addresses on this node's links for which no other host than a node answers.
     Uncontested(BTreeSet<IpAddr>),
 }
@@ -68,7 +68,7 @@ pub enum ServiceUpdate {
 pub(crate) struct Exposed {
     /// All addresses, if only nodes with an endpoint accept that traffic, and this node has one.
     pub(crate) local: BTreeSet<IpAddr>,
-    /// The LoadBalancer addresses, if all nodes accept it.
+    /// The LoadBalancer addresses, if all nodes accept it and the Service has an endpoint.
     pub(crate) anywhere: BTreeSet<IpAddr>,
     /// The LoadBalancer addresses, if only other nodes accept it.
     pub(crate) elsewhere: BTreeSet<IpAddr>,
@@ -92,7 +92,6 @@ pub struct Services {
     busy_ports: BTreeSet<(Protocol, u16)>,
     silent: BTreeSet<NodeId>,
     silent_names: BTreeSet<String>,
-    host: HostLinks,
     uncontested: BTreeSet<IpAddr>,
     /// False if there is certainly no stored Service and no container that declares one.
     may_have_definitions: bool,
@@ -124,8 +123,9 @@ impl Services {
         &self.uncontested
     }
 
-    pub fn host_links(&self) -> &HostLinks {
-        &self.host
+    /// Returns the interfaces through which the replies of load balancers are routed.
+    pub(crate) fn reply_links(&self) -> &[IfName] {
+        if self.table.is_some() { &self.shared.replies.links } else { &[] }
     }
 
     pub fn silent_peers(&self) -> &BTreeSet<NodeId> {
@@ -177,10 +177,6 @@ impl Services {
                 self.is_loaded = is_loaded;
                 return Some(Scope::Node);
             }
-            ServiceUpdate::HostLinks(host) => {
-                self.host = host;
-                return Some(Scope::Node);
-            }
             ServiceUpdate::Uncontested(addresses) => self.uncontested = addresses,
             ServiceUpdate::Settings(settings) => self.settings = settings,
             ServiceUpdate::OtherProxy(runs) => self.has_other_proxy = runs,
@@ -215,10 +211,7 @@ impl Services {
         self.is_node_update = matches!(update, Update::Node(..));
         self.stale.definitions |=
             !matches!(update, Update::PathState(..) | Update::Services(_) | Update::Policy(..))
-                || matches!(
-                    update,
-                    Update::Services(ServiceUpdate::HostLinks(_) | ServiceUpdate::SilentPeers(_))
-                );
+                || matches!(update, Update::Services(ServiceUpdate::SilentPeers(_)));
     }
 
     /// Notes the scopes that another part of the World has made dirty, and adds the one that lists local pods.
@@ -241,7 +234,12 @@ impl Services {
         let Some(service) = catalog.service(name) else { return old != Exposed::default() };
         let mut exposed = Exposed::default();
         if !service.spec.is_externally_local() {
-            exposed.anywhere.extend(service.load_balancer_addresses());
+            // Another site may announce the same address, and can take over.
+            let is_served = |address: &IpAddr| {
+                let mut endpoints = catalog.endpoints(name).filter(|it| it.readiness != Readiness::NotReady);
+                endpoints.any(|endpoint| endpoint.address.is_ipv4() == address.is_ipv4())
+            };
+            exposed.anywhere.extend(service.load_balancer_addresses().filter(is_served));
         } else if catalog.endpoints(name).any(|endpoint| endpoint.is_ready_on(&self.proxy.settings().node)) {
             exposed.local = service.addresses();
         } else if catalog.endpoints(name).any(|endpoint| endpoint.readiness == Readiness::Ready) {
@@ -286,7 +284,11 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
     let changed = world.services.proxy.take_changed();
     // Outside Kubernetes, the routes lead to the addresses of single Services.
     if stale.node || !is_kubernetes && !changed.is_empty() {
-        world.services.shared = node::shared(world);
+        let shared = node::shared(world);
+        if shared.replies.links != world.services.shared.replies.links {
+            dirty.insert(Scope::Node);
+        }
+        world.services.shared = shared;
         dirty.insert(Scope::Services);
     }
     let table = desired_table(world);

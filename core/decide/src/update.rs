@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tartan_model::{
-    AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostPort, IfName, ListName, Mac, Name,
-    NatAddress, NetnsLocation, NetworkName, NoUplink, Node, NodeId, NodeName, ObjectName, OtherNetworks,
-    Path, PathFault, PodName, PolicyName, RouterLink, ServiceAccountName, ServiceRole, SleeveEnd, Uplink,
-    WireGuardEnd,
+    AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostNetwork, HostPort, IfName, ListName,
+    Mac, Name, NatAddress, NetnsLocation, NetworkName, NoUplink, Node, NodeId, NodeName, ObjectName,
+    OtherNetworks, Path, PathFault, PodName, PolicyName, RouterLink, ServiceAccountName, ServiceRole,
+    SleeveEnd, Uplink, WireGuardEnd,
 };
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
@@ -63,6 +63,8 @@ pub enum Update {
     Nat(Vec<NatAddress>),
     /// The links other than the uplink on which BGP routers are reached.
     RouterLinks(Vec<RouterLink>),
+    /// The host's own interfaces, routes and routing rules.
+    Host(HostNetwork),
     /// This node's end of the sleeve (the userspace tunnel), or `None` if the agent does not run one.
     Sleeve(Option<SleeveEnd>),
     /// This node's WireGuard device, or `None` if it must have none.

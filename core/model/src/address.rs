@@ -244,6 +244,35 @@ impl Cidr {
         fewest
     }
 
+    /// Returns the parts of this range that overlap none of the `taken` ranges.
+    pub fn without(self, taken: &[Cidr]) -> Vec<Cidr> {
+        let taken: Vec<Cidr> = taken.iter().copied().filter(|other| other.overlaps(&self)).collect();
+        if taken.is_empty() {
+            return vec![self];
+        }
+        if taken.iter().any(|other| other.covers(&self)) {
+            return Vec::new();
+        }
+        let halves = [0, 1].map(|half| self.part(self.length() + 1, half));
+        halves.into_iter().flatten().flat_map(|half| half.without(&taken)).collect()
+    }
+
+    /// Returns the addresses that both ranges have.
+    pub fn intersection(self, other: Cidr) -> Option<Cidr> {
+        self.overlaps(&other).then(|| if self.covers(&other) { other } else { self })
+    }
+
+    /// Removes from each range the addresses of the ranges before it.
+    pub fn first_matches<T: Clone>(ranges: impl IntoIterator<Item = (Cidr, T)>) -> Vec<(Cidr, T)> {
+        let mut taken = Vec::new();
+        let mut parts = Vec::new();
+        for (range, value) in ranges {
+            parts.extend(range.without(&taken).into_iter().map(|part| (part, value.clone())));
+            taken.push(range);
+        }
+        parts
+    }
+
     /// Returns the range as an `IpNet`, for use in wire formats.
     pub fn net(&self) -> IpNet {
         self.0

@@ -6,5 +6,8 @@ pub const KNOWN_KINDS: u32 = 15;
 /// The first generation that enforces policies in a `flannel` network without the key `policy`.
 pub const POLICY_ON_DEMAND: u32 = 15;
 
+/// The first generation that reads `excludedDestinations` of an EgressGateway.
+pub const EXCLUDED_DESTINATIONS: u32 = 15;
+
 /// The generation of the previous release, the oldest that may share a cluster with this one.
 pub const OLDEST_PEER: u32 = 14;

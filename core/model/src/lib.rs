@@ -11,6 +11,7 @@ mod encryption;
 mod generation;
 mod health;
 mod host_port;
+mod interfaces;
 mod loans;
 mod name;
 mod names;
@@ -32,9 +33,10 @@ pub use condition::{Code, Severity};
 pub use container::{Container, MAX_EXTRA_ADDRESSES, MAX_NAMES, NAME_SERVERS, OtherNetworks, Runtime};
 pub use domain::{DomainError, DomainName, DomainPattern, NameMatch, NameSet};
 pub use encryption::{Authentication, Encryption};
-pub use generation::{KNOWN_KINDS, OLDEST_PEER, POLICY_ON_DEMAND};
+pub use generation::{EXCLUDED_DESTINATIONS, KNOWN_KINDS, OLDEST_PEER, POLICY_ON_DEMAND};
 pub use health::{CutTraffic, HealthState, HealthSummary, NodeCondition};
 pub use host_port::{HostPort, MAX_HOST_PORTS, Protocol};
+pub use interfaces::{ForeignRule, HostNetwork, Interface, Interfaces, SourceRoute};
 pub use loans::{AddressLoans, LoanPurpose, LoanRequest};
 pub use name::{
     ContainerId, IfName, ListName, Name, NameError, NetworkName, NodeId, NodeName, ObjectName, PodName,
@@ -57,8 +59,6 @@ pub use service_role::{
     ServiceDeclaration, ServiceRole, ServiceState,
 };
 pub use sleeve::{Cipher, InvalidPublicKey, PublicKey, SleeveEnd};
-pub use uplink::{
-    ChoiceError, HostLinks, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice,
-};
+pub use uplink::{ChoiceError, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice};
 pub use verdict::{Direction, Stage, StageVerdict, Verdict};
 pub use wireguard::WireGuardEnd;

@@ -11,8 +11,8 @@ use crate::name::shorten;
 use crate::node_labels::NodeLabels;
 use crate::{
     AddressLoans, Bandwidth, Cidr, Container, ContainerId, Family, HealthSummary, HostPort, IfName,
-    InterfaceAddress, ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, PublicKey, SleeveEnd,
-    WireGuardEnd,
+    Interface, InterfaceAddress, Interfaces, ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName,
+    PublicKey, SleeveEnd, WireGuardEnd,
 };
 
 /// The record that a node publishes in the store for the other nodes.
@@ -25,6 +25,9 @@ pub struct Node {
     pub name: NodeName,
     /// The node's underlay addresses with their prefix lengths, at most one per family.
     pub addresses: Vec<InterfaceAddress>,
+    /// All of the node's own interfaces, including the uplink. Release 0.4.0 publishes none.
+    #[serde(default, skip_serializing_if = "Interfaces::is_empty")]
+    pub interfaces: Interfaces,
     /// For a node behind NAT, the addresses that other nodes use to reach it, at most one per family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_addresses: Vec<IpAddr>,
@@ -114,6 +117,49 @@ impl Node {
     pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> + use<'_> {
         let own = self.addresses.iter().map(InterfaceAddress::address);
         own.chain(self.public_addresses.iter().copied())
+    }
+
+    /// Returns [`Node::all_addresses`], and those of all interfaces. An address can occur twice.
+    pub fn host_addresses(&self) -> impl Iterator<Item = IpAddr> + use<'_> {
+        self.all_addresses().chain(self.interfaces.addresses())
+    }
+
+    /// Returns true if an address is on one of the node's interfaces.
+    pub fn holds(&self, address: IpAddr) -> bool {
+        self.address(Family::of(address)) == Some(address) || self.interfaces.with_address(address).is_some()
+    }
+
+    pub fn uplink(&self) -> Option<&Interface> {
+        self.interfaces.with_address(self.addresses.first()?.address())
+    }
+
+    /// Returns the addresses whose subnets the node reaches by ARP and NDP, beginning with the uplink's.
+    pub fn subnets(&self) -> impl Iterator<Item = &InterfaceAddress> {
+        let ethernet = self.interfaces.links.iter().filter(|link| link.is_ethernet);
+        self.addresses.iter().chain(ethernet.flat_map(Interface::subnets))
+    }
+
+    /// Returns the address of the outgoing interface for each range of destinations. The first range that matches applies.
+    pub fn sources(&self) -> Vec<(Cidr, IpAddr)> {
+        let mut all = Vec::new();
+        // A node has its address on the loopback interface because the addresses of its links are not routed.
+        let uplink = self.uplink().filter(|uplink| uplink.name != IfName::LOOPBACK);
+        for (range, link) in uplink.map(|_| self.interfaces.routes()).unwrap_or_default() {
+            let own = self.interface_address(range.family()).filter(|own| link.has(own.address()));
+            let in_subnet = own.iter().chain(link.subnets()).find(|own| own.network().covers(&range));
+            let source = in_subnet.or(own.as_ref()).map(InterfaceAddress::address);
+            let source =
+                source.or_else(|| link.address(range.family())).or_else(|| self.address(range.family()));
+            all.extend(source.map(|source| (range, source)));
+        }
+        all.extend(self.addresses.iter().map(|own| (Cidr::everything(own.family()), own.address())));
+        all
+    }
+
+    /// Returns the address of the interface through which the node reaches a destination.
+    pub fn source_to(&self, destination: IpAddr) -> Option<IpAddr> {
+        let (_, source) = self.sources().into_iter().find(|(range, _)| range.contains(destination))?;
+        Some(source)
     }
 }
 

@@ -1,7 +1,6 @@
 //! The uplink, which is the interface that leads to other nodes: its properties, and the ways to select it in the
 //! configuration.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -21,9 +20,6 @@ pub struct Uplink {
     pub addresses: Vec<InterfaceAddress>,
     /// The addresses that other nodes must use instead of `addresses`, at most one per family.
     pub public_addresses: Vec<IpAddr>,
-    /// True if the interface accepts IPv6 default routes from router advertisements (RFC 4861), or did so before forwarding was
-    /// enabled on this node.
-    pub accepts_routers: bool,
     /// True if the interface uses strict reverse path filtering (ip-sysctl: rp_filter), or did so before Tartan changed the
     /// setting. It then drops IPv4 packets whose replies would leave through another interface.
     pub is_strict: bool,
@@ -40,15 +36,6 @@ pub struct RouterLink {
     pub name: IfName,
     /// The node's addresses on this interface, at most one per family.
     pub addresses: Vec<InterfaceAddress>,
-}
-
-/// The links of the host itself, on which LoadBalancer addresses can be announced.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct HostLinks {
-    /// The Ethernet links that are up, each with the host's addresses in its subnets.
-    pub links: BTreeMap<IfName, Vec<InterfaceAddress>>,
-    /// The gateways of the default routes.
-    pub gateways: BTreeSet<IpAddr>,
 }
 
 /// How the uplink is chosen. An interface whose name is reserved for Tartan is never chosen.

@@ -2,7 +2,9 @@
 
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 use tartan_model::{Cidr, Family};
 
 use crate::calico::{Checked, Mistake, ObjectSelector, Resource, kind, nets};
@@ -12,6 +14,8 @@ use crate::written::unless_empty;
 
 /// Maximum number of destinations. Each needs a set element for every selected pod of a node.
 const MAX_DESTINATIONS: usize = 256;
+/// Maximum number of excluded destinations. Each splits a selected range into up to 128.
+const MAX_EXCLUDED: usize = 64;
 
 kind!(EgressGatewayKind { EgressGateway });
 
@@ -21,16 +25,19 @@ pub type EgressGateway = Resource<EgressGatewayKind, EgressGatewaySpec, ApiVersi
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct EgressGatewaySpec {
     /// Selects the namespaces of the pods. `None` selects all.
-    #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "selector", skip_serializing_if = "Option::is_none")]
     pub namespace_selector: Option<ObjectSelector>,
     /// Selects the pods in those namespaces. `None` selects all.
-    #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "selector", skip_serializing_if = "Option::is_none")]
     pub selector: Option<ObjectSelector>,
     /// The selected destinations. Empty means everything outside the cluster.
     #[serde(deserialize_with = "nets", skip_serializing_if = "Vec::is_empty")]
     pub destinations: Vec<Cidr>,
+    /// The exceptions from `destinations`.
+    #[serde(deserialize_with = "nets", skip_serializing_if = "Vec::is_empty")]
+    pub excluded_destinations: Vec<Cidr>,
     /// Selects the nodes that may be the gateway. `None` selects all.
-    #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "selector", skip_serializing_if = "Option::is_none")]
     pub node_selector: Option<ObjectSelector>,
     /// The source addresses, at most one in each family. Empty means the active node's own.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
@@ -40,10 +47,11 @@ pub struct EgressGatewaySpec {
 impl EgressGatewaySpec {
     /// Returns the selected destinations, without overlaps.
     pub fn selected_destinations(&self) -> Vec<Cidr> {
-        if self.destinations.is_empty() {
-            return Family::ALL.map(Cidr::everything).into();
+        let mut ranges = Cidr::aggregate(self.destinations.iter().copied());
+        if ranges.is_empty() {
+            ranges.extend(Family::ALL.map(Cidr::everything));
         }
-        Cidr::aggregate(self.destinations.iter().copied())
+        ranges.into_iter().flat_map(|range| range.without(&self.excluded_destinations)).collect()
     }
 
     /// Returns the entry of `addresses` in a family.
@@ -70,6 +78,10 @@ impl Checked for EgressGateway {
                 format!("there are more than {MAX_DESTINATIONS} destinations: merge them into larger ranges");
             return Some(("destinations", message));
         }
+        if spec.excluded_destinations.len() > MAX_EXCLUDED {
+            let message = format!("there are more than {MAX_EXCLUDED} ranges: merge them into larger ones");
+            return Some(("excludedDestinations", message));
+        }
         for (index, address) in spec.addresses.iter().enumerate() {
             let family = Family::of(*address);
             if !can_be_source(*address) {
@@ -87,6 +99,22 @@ impl Checked for EgressGateway {
         }
         None
     }
+}
+
+/// Reads a selector. Users of Kubernetes often write a map of labels instead, so the error shows the same as an expression.
+fn selector<'de, D: Deserializer<'de>>(from: D) -> Result<Option<ObjectSelector>, D::Error> {
+    let written = Value::deserialize(from)?;
+    let Value::Object(keys) = &written else { return unless_empty(written).map_err(D::Error::custom) };
+    let labels = keys.get("matchLabels").and_then(Value::as_object).unwrap_or(keys);
+    let mut terms: Vec<String> =
+        labels.iter().filter_map(|(key, it)| Some(format!("{key} == '{}'", it.as_str()?))).collect();
+    if terms.is_empty() {
+        terms.push("app == 'web'".into());
+    }
+    Err(D::Error::custom(format!(
+        "selector, namespaceSelector and nodeSelector are expressions, not maps such as matchLabels: write {}",
+        terms.join(" && ")
+    )))
 }
 
 fn can_be_source(address: IpAddr) -> bool {
@@ -123,6 +151,9 @@ mod tests {
             ("addresses: ['::ffff:192.0.2.9']", "cannot be a source"),
             ("namespaceSelector: global()", "global()"),
             ("podSelector: all()", "podSelector"),
+            ("selector: {matchLabels: {app: pay}}", "app == 'pay'"),
+            ("nodeSelector: {role: edge}", "role == 'edge'"),
+            (&format!("excludedDestinations: [{}]", many.join(", ")), "more than 64"),
             (&format!("destinations: [{}]", many.join(", ")), "more than 256"),
         ] {
             assert!(error(spec).is_some_and(|error| error.contains(expected)), "{spec}: {:?}", error(spec));

@@ -30,6 +30,7 @@ fn node(name: &str, mtu: u32, addresses: &[&str]) -> Node {
         id: NodeId::from_bytes([7; 16]),
         name: name.parse().unwrap(),
         addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
+        interfaces: tartan_model::Interfaces::default(),
         public_addresses: Vec::new(),
         nat: Vec::new(),
         mtu: mtu.try_into().unwrap(),

@@ -17,12 +17,14 @@ pub struct Infrastructure {
     pub subnets: BTreeSet<Cidr>,
     /// The addresses of nodes that lie in a pool for load balancers.
     pub nodes: BTreeSet<IpAddr>,
+    /// The addresses of egress gateways.
+    pub egress: BTreeSet<IpAddr>,
 }
 
 impl Infrastructure {
     /// Returns the addresses that are never assigned to a Service. Resolvers are left out, because a Service may be one.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
-        let hosts = self.routers.iter().chain(&self.nodes).copied();
+        let hosts = self.routers.iter().chain(&self.nodes).chain(&self.egress).copied();
         hosts.chain(self.store_hosts()).chain(self.broadcasts()).collect()
     }
 
@@ -52,7 +54,7 @@ impl Infrastructure {
     }
 
     /// Describes an address of which no Service may use any port.
-    pub(crate) fn forbids(&self, address: IpAddr) -> Option<&'static str> {
+    pub fn forbids(&self, address: IpAddr) -> Option<&'static str> {
         if self.routers.contains(&address) {
             Some("a router's address")
         } else if self.broadcasts().any(|broadcast| broadcast == address) {

@@ -335,15 +335,12 @@ impl ServiceProxy {
     /// Returns true if no host can have a frontend's address, so that its other ports are refused.
     fn owns_address(&self, service: &Service, frontend: Frontend, exposure: Exposure) -> bool {
         let Some(address) = frontend.host.address() else { return false };
-        let NodeSettings { infrastructure, service_ranges, .. } = &self.settings;
         match exposure {
-            // A user may have chosen a cluster IP outside the ranges.
-            Exposure::ClusterIp
-                if !service.is_from_kubernetes() && service_ranges.iter().all(|it| !it.contains(address)) =>
-            {
-                !infrastructure.is_in_subnet(address) && !infrastructure.is_resolver(address)
+            // A stored Service can have a cluster IP outside the ranges.
+            Exposure::ClusterIp => {
+                service.is_from_kubernetes()
+                    || self.settings.service_ranges.iter().any(|it| it.contains(address))
             }
-            Exposure::ClusterIp => true,
             Exposure::LoadBalancer => {
                 self.settings.pool_of(address).is_some() && self.may_announce(service, address)
             }

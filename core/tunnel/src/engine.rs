@@ -4,11 +4,11 @@ mod relaying;
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::time::Duration;
 
-use tartan_model::{Cidr, Mac, NodeId};
+use tartan_model::{Mac, NodeId};
 use tartan_probe::{EchoKind, echo_in_packet};
 
 use crate::coalescing::{Device, Incoming, Joiner};
@@ -68,7 +68,7 @@ pub struct Engine {
     by_session: Index<(u32, u32)>,
     routes: Routes,
     /// Peer indexes by source address, for packets that match no route.
-    sources: Routes,
+    sources: HashMap<IpAddr, Routes>,
     /// Peer indexes by destination MAC address.
     macs: Index<Mac>,
     /// Indexes of the peers that receive broadcast, multicast and unknown unicast Ethernet frames.
@@ -95,7 +95,7 @@ impl Engine {
             by_address: Index::default(),
             by_session: Index::default(),
             routes: Routes::default(),
-            sources: Routes::default(),
+            sources: HashMap::new(),
             macs: Index::default(),
             flooded: Vec::new(),
             timers: Timers::default(),
@@ -116,7 +116,7 @@ impl Engine {
         self.by_address = Index::default();
         self.by_session = Index::default();
         self.routes = Routes::default();
-        self.sources = Routes::default();
+        self.sources.clear();
         self.macs = Index::default();
         self.flooded.clear();
         self.timers = Timers::default();
@@ -135,7 +135,9 @@ impl Engine {
             self.by_address.add(peer.location.handshake_address(), at);
             peer.sessions().for_each(|session| self.by_session.add(session, at));
             config.routes.iter().for_each(|range| self.routes.add(*range, at));
-            config.sources.iter().for_each(|source| self.sources.add(Cidr::host(*source), at));
+            for (source, range) in &config.sources {
+                self.sources.entry(*source).or_default().add(*range, at);
+            }
             // A peer without an `unreachable` list is not ready for Ethernet frames.
             if config.unreachable.is_some() {
                 config.macs.iter().for_each(|mac| self.macs.add(*mac, at));
@@ -237,7 +239,7 @@ impl Engine {
         let at = self
             .routes
             .find(destination)
-            .or_else(|| self.sources.find(packet.source()?))
+            .or_else(|| self.sources.get(&packet.source()?)?.find(destination))
             .ok_or(DropReason::Unrouted)?;
         self.send_to(at, &packet, now, wire)
     }

@@ -81,8 +81,8 @@ pub struct TunnelPeer {
     pub needs_keepalive: bool,
     /// The address ranges that are routed to the peer.
     pub routes: Vec<Cidr>,
-    /// The source addresses whose packets go to the peer if no route matches their destination.
-    pub sources: Vec<IpAddr>,
+    /// Pairs of a source address and destinations. Their packets go to the peer if no route matches.
+    pub sources: Vec<(IpAddr, Cidr)>,
     /// The MAC addresses whose Ethernet frames are sent to the peer.
     pub macs: Vec<Mac>,
     /// True if the peer gets a copy of each broadcast, multicast and unknown unicast Ethernet frame.

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_route::RouteNetlinkMessage;
-use tartan_dataplane::{Key, Link, LinkKind, PortMac, Row, Step, StepError};
+use tartan_dataplane::{Key, Link, LinkKind, PortMac, Row, Step, StepError, SysctlKey};
 use tartan_model::{Family, IfName};
 
 use crate::fast_path::Affected;
@@ -150,6 +150,12 @@ impl Kernel {
             .any(|step| matches!(step.key(), Key::Sysctl(key) if FORWARDING_SWITCHES.contains(&key)));
         if has_switch {
             self.receive_events();
+        }
+        let enables_ipv6 = |step: &Step| {
+            !matches!(step, Step::Remove { .. }) && step.key() == Key::Sysctl(SysctlKey::Ipv6Forward)
+        };
+        if steps.iter().any(enables_ipv6) {
+            self.keep_advertisements(true);
         }
         let answers = steps.iter().map(|step| self.apply_sysctl(step)).collect();
         if has_switch {

@@ -13,6 +13,7 @@ use tartan_dataplane::{ForeignLink, Key, Notice, Route, Row, Sysctl, SysctlKey};
 use tartan_model::{Family, IfName};
 
 use crate::buffers;
+use crate::host_network::is_host_route;
 use crate::marks::PROTOCOL;
 use crate::read::{LinkInfo, LinkSummary, Links, interface_address, route_key};
 use crate::route_dependencies::RouteDependencies;
@@ -58,8 +59,7 @@ pub struct KernelEvents {
     pub ruleset_stale: bool,
     /// The nftables policy table may have changed and must be read again.
     pub policy_stale: bool,
-    /// The uplink must be detected again, because a candidate link or address, a default route, or a route to the
-    /// `can-reach` address changed.
+    /// The uplink must be detected again, because the host's own links, addresses, routes or routing rules changed.
     pub underlay: bool,
     /// Notifications were lost, so the whole state must be read again.
     pub lost: bool,
@@ -225,7 +225,7 @@ impl EventDecoder<'_> {
                 if before.as_ref() != Some(&now) {
                     if before.is_none_or(|before| before.name != now.name) {
                         let settings =
-                            [SysctlKey::AcceptRa, SysctlKey::UplinkForward, SysctlKey::UplinkRpFilter];
+                            [SysctlKey::UplinkValidMark, SysctlKey::UplinkForward, SysctlKey::UplinkRpFilter];
                         let settings = settings.map(|setting| setting(now.name.clone()));
                         self.classifiers.insert(seen.index);
                         self.replaced_sysctls
@@ -244,6 +244,7 @@ impl EventDecoder<'_> {
             // Tartan does not reuse link names, so unsubscribe from this link's sysctls.
             self.subscribed_sysctls.remove(&SysctlKey::LinkForward(before.name.clone()));
             self.subscribed_sysctls.remove(&SysctlKey::LinkRpFilter(before.name.clone()));
+            self.subscribed_sysctls.remove(&SysctlKey::LinkValidMark(before.name.clone()));
             self.subscribed_sysctls.remove(&SysctlKey::DisableIpv6(before.name.clone()));
             self.subscribed_sysctls.remove(&SysctlKey::RouteLocalnet(before.name.clone()));
             self.flush_routes_on(&before.name);
@@ -350,6 +351,7 @@ impl EventDecoder<'_> {
         if message.word(8) & RTM_F_CLONED != 0 {
             return Some(());
         }
+        self.notices.underlay |= is_host_route(&message) && !uses_owned_link(&message, self.links);
         let Some(table) = routes::known_table(&message) else { return Some(()) };
         let ours = message.byte(5) == PROTOCOL;
         let replaced = message.kind == libc::RTM_NEWROUTE && message.flags & NLM_F_REPLACE != 0;
@@ -401,8 +403,9 @@ impl EventDecoder<'_> {
         if self.links.is_node()
             && let Ok(RouteNetlinkMessage::NewRule(rule) | RouteNetlinkMessage::DelRule(rule)) =
                 message.parse()
-            && let Some(rule) = routing_rules::decode(&rule)
         {
+            self.notices.underlay |= !routing_rules::is_ours(&rule);
+            let Some(rule) = routing_rules::decode(&rule) else { return };
             if message.kind == libc::RTM_NEWRULE {
                 self.report_present(Row::RoutingRule(rule));
             } else {

@@ -13,7 +13,7 @@ use tartan_dataplane::{
     Connection, FastPathSetup, ForeignChain, ForeignNat, KernelState, LinkKind, NetnsToken, Notice,
     PublishedPort, Route, Row, Sysctl, SysctlKey,
 };
-use tartan_model::{Family, HostLinks, IfName, Mac};
+use tartan_model::{Family, HostNetwork, IfName, Mac};
 
 use crate::announce::Announcer;
 use crate::events::{EventDecoder, KernelEvents, Listener};
@@ -24,12 +24,12 @@ use crate::programs::Programs;
 use crate::read::{LinkInfo, Links};
 use crate::route_dependencies::RouteDependencies;
 use crate::routes::uses_owned_link;
-use crate::sysctl::{FORWARDING_SWITCHES, Settings, Watch};
+use crate::sysctl::{FORWARDING_SWITCHES, Settings, Watch, in_namespace};
 use crate::xfrm::Xfrm;
 use crate::{CachedBytes, ConnectionEvents, FlowLogError};
 use crate::{
-    Denied, Dump, KernelError, Message, NetnsError, Refused, Request, Rtnl, TcpConnection, netns, nft, qdisc,
-    routing_rules, tables, tc,
+    Denied, Dump, KernelError, Message, NetnsError, Refused, Request, Rtnl, TcpConnection, advertisements,
+    netns, nft, qdisc, routing_rules, tables, tc,
 };
 
 /// Reads, changes and monitors the kernel's network state in one network namespace.
@@ -52,7 +52,7 @@ pub struct Kernel {
     pub(crate) netns: Option<OwnedFd>,
     /// The address from a `can-reach` uplink setting. A change of a route to this address may change the uplink.
     pub(crate) can_reach_target: Option<IpAddr>,
-    pub(crate) host_links: HostLinks,
+    pub(crate) host_network: HostNetwork,
     /// Whether the kernel supports IPv6. False if it was booted with `ipv6.disable=1`.
     pub(crate) ipv6: bool,
     /// The families for which the kernel was built without routing rules, as of the last read.
@@ -145,7 +145,7 @@ impl Kernel {
             settings: Settings::default(),
             netns: None,
             can_reach_target: None,
-            host_links: HostLinks::default(),
+            host_network: HostNetwork::default(),
             route_dependencies: RouteDependencies::default(),
             foreign_routes: Vec::new(),
             subscribed_sysctls: BTreeSet::new(),
@@ -266,6 +266,26 @@ impl Kernel {
         }
         let enabled = self.settings.enabled_forwarding();
         self.update_host(|host| (host.enabled_forwarding, host.disabled_forwarding) = (enabled, disabled));
+    }
+
+    /// Keeps the host's links accepting router advertisements. `will_forward` is true if IPv6 forwarding is about to be enabled.
+    pub(crate) fn keep_advertisements(&mut self, will_forward: bool) {
+        if !self.ipv6 || !self.links.is_node() {
+            return;
+        }
+        let netns = self.netns.as_ref().map(AsFd::as_fd);
+        // A link of the same name may be a new one.
+        self.watch.forget_all(|key| matches!(key, SysctlKey::AcceptRa(_)));
+        let keep = || advertisements::keep(&self.settings, will_forward);
+        let watch = |keys: Vec<SysctlKey>| {
+            keys.iter().for_each(|key| self.watch.add(netns, self.settings.folder(), key));
+        };
+        // The second pass finds the writes that preceded the watches.
+        let outcome =
+            in_namespace(netns, keep).map(|keys| keys.map(watch)).and_then(|_| in_namespace(netns, keep));
+        if let Err(error) = outcome.map_err(std::io::Error::other).flatten() {
+            tracing::warn!("cannot keep this host's interfaces accepting router advertisements: {error}");
+        }
     }
 
     pub(crate) fn update_host(&mut self, update: impl FnOnce(&mut nft::HostState)) {
@@ -673,11 +693,10 @@ impl Kernel {
         Ok(in_nftables.or(elsewhere))
     }
 
-    /// Reports future changes of a sysctl as events. The kernel sends netconf notifications for forwarding and
-    /// `rp_filter`, but not for `accept_ra`, whose file is watched with inotify instead.
+    /// Reports future changes of a sysctl as events, if the kernel sends netconf notifications for it.
     fn subscribe_to_sysctl(&mut self, key: &SysctlKey) {
         // A write that does not change a forwarding switch has no notification.
-        if matches!(key, SysctlKey::AcceptRa(_)) || FORWARDING_SWITCHES.contains(key) {
+        if FORWARDING_SWITCHES.contains(key) {
             self.watch.add(self.netns.as_ref().map(AsFd::as_fd), self.settings.folder(), key);
         }
         self.subscribed_sysctls.insert(key.clone());
@@ -748,6 +767,10 @@ impl Kernel {
         for key in self.watch.drain() {
             if ConnectionEvents::SWITCHES.contains(&key) {
                 self.is_sysctl_written = true;
+                continue;
+            }
+            if matches!(key, SysctlKey::AcceptRa(_)) {
+                self.pending.underlay = true;
                 continue;
             }
             let row = self.read_sysctl(&key);

@@ -237,7 +237,7 @@ impl Leftovers {
         Ok(found)
     }
 
-    /// Finds the routing rules whose priority is reserved for Tartan.
+    /// Finds the routing rules that have Tartan's protocol number or one of its priorities.
     fn rules(&mut self) -> Result<Vec<Leftover>, KernelError> {
         let mut found = Vec::new();
         for (family, rule) in routing_rules::dump(&mut self.rtnl)? {
@@ -246,7 +246,7 @@ impl Leftovers {
                 _ => None,
             });
             if let Some(priority) = priority
-                && ROUTING.contains(&priority)
+                && (ROUTING.contains(&priority) || routing_rules::is_ours(&rule))
             {
                 let removal = Removal::Request(Box::new(RouteNetlinkMessage::DelRule(rule)));
                 found.push(Leftover { description: format!("{family} rule {priority}"), removal });

@@ -8,6 +8,7 @@
 //! The crate runs no external programs and needs no async runtime. Request sockets block; notification sockets do not.
 
 mod address_proxy;
+mod advertisements;
 mod announce;
 mod apply;
 pub mod buffers;
@@ -18,6 +19,7 @@ mod egress;
 mod events;
 mod fast_path;
 pub mod features;
+mod host_network;
 mod host_ports;
 mod kernel;
 mod leftovers;

@@ -12,7 +12,7 @@ use netlink_packet_route::link::{
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use tartan_dataplane::{
     Address, Fdb, Flood, ForeignLink, Key, Link, LinkKind, Neighbor, PortMac, Row, Scope,
 };
@@ -448,20 +448,6 @@ pub(crate) fn oif(message: &RouteMessage) -> Option<u32> {
         RouteAttribute::MultiPath(hops) => hops.first().map(|hop| hop.interface_index),
         _ => None,
     })
-}
-
-pub(crate) fn is_router_advertised(message: &RouteMessage) -> bool {
-    // Kernels before 4.17 use protocol `kernel` with an expiry time instead of `ra` (net/ipv6/route.c,
-    // `rt6_add_dflt_router`).
-    let expires = message.attributes.iter().any(|attribute| match attribute {
-        RouteAttribute::CacheInfo(info) => info.expires != 0,
-        _ => false,
-    });
-    match message.header.protocol {
-        RouteProtocol::Ra => true,
-        RouteProtocol::Kernel => expires,
-        _ => false,
-    }
 }
 
 pub(crate) fn from_route(address: &RouteAddress) -> Option<IpAddr> {

@@ -2,8 +2,9 @@
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
+use tartan_dataplane::replies::MARK_MASK;
 use tartan_dataplane::reserved::mark::EGRESS;
-use tartan_dataplane::{RouteTable, RoutingRule};
+use tartan_dataplane::{RouteTable, RoutingRule, RulePriority};
 use tartan_model::Family;
 
 use crate::marks::PROTOCOL;
@@ -49,26 +50,32 @@ pub(crate) const fn kernel_option(family: Family) -> &'static str {
 /// Converts a rule to a row. Returns `None` if the rule is not marked as Tartan's, or if Tartan could not have created it.
 pub(crate) fn decode(message: &RuleMessage) -> Option<RoutingRule> {
     let family = family_of(message)?;
-    let rule = match message.header.action {
-        RuleAction::Nop => RoutingRule::End(family),
-        RuleAction::Goto => RoutingRule::SkipUnmarked(family),
-        RuleAction::ToTable => decode_lookup(message)?,
-        _ => return None,
-    };
-    if is_same(message, &encode(rule)) { Some(rule) } else { None }
-}
-
-fn decode_lookup(message: &RuleMessage) -> Option<RoutingRule> {
-    let mut source = None;
-    let mut table = None;
+    let (mut priority, mut mark, mut source, mut table) = (0, 0, None, None);
     for attribute in &message.attributes {
         match attribute {
+            RuleAttribute::Priority(value) => priority = *value,
+            RuleAttribute::FwMark(value) => mark = *value,
             RuleAttribute::Source(address) => source = Some(*address),
             RuleAttribute::Table(id) => table = RouteTable::new(*id),
             _ => {}
         }
     }
-    Some(RoutingRule::Lookup { source: source?, table: table? })
+    let rule = match (message.header.action, source) {
+        (RuleAction::Nop, _) => RoutingRule::End(family, RulePriority::with_last(priority)),
+        (RuleAction::Goto, _) => RoutingRule::SkipUnmarked(family, RulePriority(priority.min(u32::MAX - 2))),
+        (RuleAction::ToTable, Some(source)) => {
+            RoutingRule::Lookup { source, table: table?, first: RulePriority(priority.checked_sub(1)?) }
+        }
+        (RuleAction::ToTable, None) => {
+            RoutingRule::Reply { family, mark, table: table?, first: RulePriority::with_last(priority) }
+        }
+        _ => return None,
+    };
+    if is_same(message, &encode(rule)) { Some(rule) } else { None }
+}
+
+pub(crate) fn is_ours(message: &RuleMessage) -> bool {
+    message.attributes.contains(&RuleAttribute::Protocol(PROTOCOL.into()))
 }
 
 /// Returns true if a rule that the kernel reports has the selectors and the target of `expected`, and no others.
@@ -91,13 +98,19 @@ fn encode(rule: RoutingRule) -> RuleMessage {
     message.attributes.push(RuleAttribute::Priority(rule.priority()));
     message.attributes.push(RuleAttribute::Protocol(PROTOCOL.into()));
     match rule {
-        RoutingRule::End(_) => message.header.action = RuleAction::Nop,
-        RoutingRule::SkipUnmarked(family) => {
+        RoutingRule::End(..) => message.header.action = RuleAction::Nop,
+        RoutingRule::SkipUnmarked(_, first) => {
             message.header.action = RuleAction::Goto;
             message.attributes.push(RuleAttribute::FwMask(EGRESS));
-            message.attributes.push(RuleAttribute::Goto(RoutingRule::End(family).priority()));
+            message.attributes.push(RuleAttribute::Goto(first.last()));
         }
-        RoutingRule::Lookup { source, table } => {
+        RoutingRule::Reply { mark, table, .. } => {
+            message.header.action = RuleAction::ToTable;
+            message.attributes.push(RuleAttribute::FwMark(mark));
+            message.attributes.push(RuleAttribute::FwMask(MARK_MASK));
+            message.attributes.push(RuleAttribute::Table(table.id()));
+        }
+        RoutingRule::Lookup { source, table, .. } => {
             message.header.action = RuleAction::ToTable;
             message.header.src_len = rule.family().bits();
             message.attributes.push(RuleAttribute::Source(source));

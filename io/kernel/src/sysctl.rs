@@ -14,10 +14,13 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use tartan_dataplane::{Sysctl, SysctlKey};
 use tartan_model::{Family, IfName};
 
-use crate::{NetnsError, Refused, netns};
+use crate::{NetnsError, Refused, advertisements, netns};
 
 /// The default directory of sysctls. The configuration can override it.
 pub const FOLDER: &str = "/proc/sys";
+
+/// The key of [`Settings::note_ipv6_host`]. It outlasts the record of the forwarding sysctl, which another program can take over.
+const IPV6_HOST: &str = "net/ipv6/conf/all/accept_ra";
 
 /// Reads and writes the sysctls of one network namespace.
 #[derive(Debug)]
@@ -103,6 +106,34 @@ impl Settings {
             recorded.remove(&key.path());
         }
         tartan_files::replace(file, &serde_json::to_vec(&recorded)?, 0o644)
+    }
+
+    /// Records that IPv6 forwarding has been off since boot, until an agent enabled it.
+    pub(crate) fn note_ipv6_host(&self) -> io::Result<()> {
+        self.forwarding.as_deref().map_or(Ok(()), |file| save(file, IPV6_HOST.into(), "1", &[]))
+    }
+
+    /// Returns true if [`Settings::note_ipv6_host`] was called since boot.
+    pub(crate) fn was_ipv6_host(&self) -> bool {
+        let recorded = self.forwarding.as_deref().and_then(|file| old_values(file).ok()).unwrap_or_default();
+        recorded.contains_key(IPV6_HOST) || recorded.contains_key(&SysctlKey::Ipv6Forward.path())
+    }
+
+    /// Returns the original values by path.
+    pub(crate) fn saved_values(&self) -> io::Result<BTreeMap<String, String>> {
+        self.file.as_deref().map_or(Ok(BTreeMap::new()), old_values)
+    }
+
+    pub(crate) fn save_value(&self, path: String, old: &str) -> io::Result<()> {
+        self.file.as_deref().map_or(Ok(()), |file| save(file, path, old, &[]))
+    }
+
+    /// Deletes an original value without restoring it.
+    pub(crate) fn forget(&self, path: &str) -> io::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        let mut saved = old_values(file)?;
+        saved.remove(path);
+        tartan_files::replace(file, &serde_json::to_vec_pretty(&saved)?, 0o644)
     }
 
     /// Returns the saved original value of a sysctl, if Tartan has changed it.
@@ -222,7 +253,8 @@ pub fn restore(folder: &Path, saved: &Saved) -> io::Result<Option<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    if now == saved.old {
+    // A network manager may have taken the link over while no agent ran.
+    if now == saved.old || saved.key.ends_with("/accept_ra") && now != advertisements::ALWAYS {
         return Ok(None);
     }
     fs::write(path, &saved.old)?;
@@ -316,6 +348,12 @@ impl Watch {
         }
     }
 
+    pub(crate) fn forget_all(&mut self, matches: impl Fn(&SysctlKey) -> bool) {
+        for key in self.files.keys().filter(|key| matches(key)).cloned().collect::<Vec<_>>() {
+            self.forget(&key);
+        }
+    }
+
     /// Returns the sysctls written since the last call, or all watched sysctls if the event queue overflowed. Never
     /// blocks.
     pub(crate) fn drain(&self) -> Vec<SysctlKey> {
@@ -339,7 +377,7 @@ impl Watch {
 
 /// Runs a function in `netns`, if given. Files under /proc/sys/net refer to the calling thread's namespace
 /// (proc_sys(5)).
-fn in_namespace<T: Send>(
+pub(crate) fn in_namespace<T: Send>(
     netns: Option<BorrowedFd<'_>>,
     run: impl FnOnce() -> T + Send,
 ) -> Result<T, NetnsError> {

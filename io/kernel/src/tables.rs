@@ -52,6 +52,10 @@ pub(crate) fn dump_routes(rtnl: &mut Rtnl, family: Family) -> Result<Dump, Kerne
     dump_matching_routes(rtnl, family, RouteHeader::RT_TABLE_MAIN, RouteProtocol::Unspec)
 }
 
+pub(crate) fn dump_all_routes(rtnl: &mut Rtnl, family: Family) -> Result<Dump, KernelError> {
+    dump_matching_routes(rtnl, family, RouteHeader::RT_TABLE_UNSPEC, RouteProtocol::Unspec)
+}
+
 /// Dumps the routes with Tartan's protocol number in all routing tables.
 pub(crate) fn dump_own_routes(rtnl: &mut Rtnl, family: Family) -> Result<Dump, KernelError> {
     dump_matching_routes(rtnl, family, RouteHeader::RT_TABLE_UNSPEC, RouteProtocol::Other(PROTOCOL))

@@ -9,15 +9,13 @@ use netlink_packet_route::address::{AddressFlags, AddressMessage, AddressScope};
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteType};
 use tartan_dataplane::{LinkKind, Sysctl, SysctlKey};
 use tartan_model::{
-    Cidr, Family, HostLinks, IfName, InterfaceAddress, NoUplink, RouterLink, Uplink, UplinkChoice,
+    Cidr, Family, HostNetwork, IfName, InterfaceAddress, NoUplink, RouterLink, Uplink, UplinkChoice,
 };
 
 use crate::kernel::Kernel;
 use crate::marks::LOOPBACK;
-use crate::read::{
-    LinkInfo, Links, address_flags, from_route, interface_address, is_router_advertised, oif, route_key,
-};
-use crate::{KernelError, Rtnl, message, tables};
+use crate::read::{LinkInfo, Links, address_flags, from_route, interface_address, oif, route_key};
+use crate::{KernelError, Rtnl, host_network, message, tables};
 
 impl Kernel {
     /// Finds the uplink that matches `choice`, or returns the reason why no link matches. Later changes that affect the
@@ -41,7 +39,7 @@ impl Kernel {
         };
         let mut snapshot = NetworkSnapshot::read(&mut self.requests, &self.links)?;
         self.resolve_next_hops(&mut snapshot);
-        self.host_links = snapshot.host_links();
+        self.keep_advertisements(false);
         if let Some(current) = current {
             snapshot.current.clone_from(&current.addresses);
         }
@@ -87,6 +85,9 @@ impl Kernel {
             }
         };
         let bridges = snapshot.uplink_bridges(found.as_ref().ok().map(|found| found.link));
+        let mut outward = bridges.clone();
+        outward.extend(found.iter().filter_map(|found| Some(snapshot.link(found.link)?.name.clone())));
+        self.host_network = host_network::read(&mut self.requests, &snapshot.links, &outward)?;
         let mut names = snapshot.links.iter().map(|link| &link.name).chain(&snapshot.down);
         let has_docker_bridge =
             names.any(|name| tartan_dataplane::firewall::is_docker_bridge(name.as_str().as_bytes()));
@@ -97,7 +98,6 @@ impl Kernel {
             *address = self.with_on_link_prefix(link, *address)?;
         }
         Ok(Ok(Uplink {
-            accepts_routers: uplink.accepts_routers || self.accepts_routers(&uplink.name),
             is_strict: self.is_strict(&uplink.name),
             preferred,
             by_default_route: is_by_default_route,
@@ -105,10 +105,10 @@ impl Kernel {
         }))
     }
 
-    /// Returns the host's Ethernet links and default gateways, as the last call of [`Kernel::uplink`] read them.
+    /// Returns the host's configuration, as the last call of [`Kernel::uplink`] read it.
     #[must_use]
-    pub fn host_links(&self) -> &HostLinks {
-        &self.host_links
+    pub fn host_network(&self) -> &HostNetwork {
+        &self.host_network
     }
 
     /// Returns the links that have one of these routers in a directly connected subnet.
@@ -156,13 +156,7 @@ impl Kernel {
                 Family::Ipv6 => Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1).into(),
             };
             if let Some(link) = self.lookup(probe_address).ok().as_ref().and_then(oif) {
-                snapshot.defaults.push(DefaultRoute {
-                    family,
-                    link,
-                    metric,
-                    advertised: false,
-                    source: None,
-                });
+                snapshot.defaults.push(DefaultRoute { family, link, metric, source: None });
             }
         }
     }
@@ -203,23 +197,6 @@ impl Kernel {
         self.get_route(address, RouteFlags::empty()).ok_or(NoUplink::Unreachable(address))
     }
 
-    /// Returns true if a link accepts default routes from router advertisements, or did before Tartan enabled
-    /// forwarding. Forwarding disables this unless `accept_ra` is 2 (ip-sysctl: accept_ra).
-    fn accepts_routers(&self, link: &IfName) -> bool {
-        let netns = self.netns.as_ref().map(AsFd::as_fd);
-        let keys = [SysctlKey::AcceptRa(link.clone()), SysctlKey::Ipv6Forward];
-        let values = self.settings.read(netns, &keys).unwrap_or_default();
-        let value = |key: &SysctlKey| values.iter().find(|found| found.key == *key).map(|found| found.value);
-        let forwarded = self.settings.before(&SysctlKey::Ipv6Forward).or(value(&SysctlKey::Ipv6Forward));
-        match value(&SysctlKey::AcceptRa(link.clone())) {
-            Some(1) => forwarded == Some(0),
-            Some(2) => true,
-            _ => false,
-        }
-    }
-}
-
-impl Kernel {
     /// Returns true if strict reverse path filtering applied to a link before Tartan changed any sysctl. The kernel
     /// uses the higher of the link's and the global `rp_filter`, and 1 means strict.
     fn is_strict(&self, link: &IfName) -> bool {
@@ -247,7 +224,6 @@ struct NetworkSnapshot {
     down: Vec<IfName>,
     addresses: Vec<Candidate>,
     defaults: Vec<DefaultRoute>,
-    gateways: BTreeSet<IpAddr>,
     /// The family and metric of each default route for which the kernel reported no link.
     unresolved: Vec<(Family, u32)>,
     /// The current uplink's addresses.
@@ -265,7 +241,6 @@ struct DefaultRoute {
     family: Family,
     link: u32,
     metric: u32,
-    advertised: bool,
     /// The route's preferred source address.
     source: Option<IpAddr>,
 }
@@ -283,7 +258,6 @@ impl NetworkSnapshot {
             down,
             addresses: Vec::new(),
             defaults: Vec::new(),
-            gateways: BTreeSet::new(),
             unresolved: Vec::new(),
             current: Vec::new(),
         };
@@ -310,8 +284,7 @@ impl NetworkSnapshot {
 
     /// Adds a default route, once for each of its next hops.
     fn add_default(&mut self, family: Family, metric: u32, route: &RouteMessage) {
-        let (advertised, source) = (is_router_advertised(route), source(route));
-        self.gateways.extend(gateways(&route.attributes));
+        let source = source(route);
         let links: Vec<u32> = route
             .attributes
             .iter()
@@ -324,7 +297,7 @@ impl NetworkSnapshot {
         if links.is_empty() {
             self.unresolved.push((family, metric));
         }
-        let route = |link| DefaultRoute { family, link, metric, advertised, source };
+        let route = |link| DefaultRoute { family, link, metric, source };
         self.defaults.extend(links.into_iter().map(route));
     }
 
@@ -383,18 +356,6 @@ impl NetworkSnapshot {
         self.current.iter().any(|current| current.address() == entry.address.address())
     }
 
-    fn host_links(&self) -> HostLinks {
-        let mut links = BTreeMap::new();
-        for link in &self.links {
-            if link.index == LOOPBACK || link.mac.is_none() || link.master.is_some() {
-                continue;
-            }
-            let addresses = self.addresses.iter().filter(|it| it.link == link.index).map(|it| it.address);
-            links.insert(link.name.clone(), addresses.filter(|it| it.network().size() > 1).collect());
-        }
-        HostLinks { links, gateways: self.gateways.clone() }
-    }
-
     fn named(&self, name: &IfName, ours: &Links) -> Result<Selection, NoUplink> {
         match self.links.iter().find(|link| link.name == *name) {
             Some(link) => Ok(Selection::link(link.index)),
@@ -439,9 +400,6 @@ impl NetworkSnapshot {
         // RFC 791.
         let unseen = || NoUplink::Unseen;
         let link = self.link(found.link).ok_or_else(unseen)?;
-        let advertised = |route: &DefaultRoute| {
-            route.link == link.index && route.family == Family::Ipv6 && route.advertised
-        };
         let addresses: Vec<InterfaceAddress> = match only {
             Some(address) => {
                 self.in_range(link.index, &Cidr::host(address)).map(|entry| entry.address).take(1).collect()
@@ -463,7 +421,6 @@ impl NetworkSnapshot {
             mtu: self.mtu(link).try_into().map_err(|_| unseen())?,
             addresses,
             public_addresses: Vec::new(),
-            accepts_routers: self.defaults.iter().any(advertised),
             is_strict: false,
             preferred: None,
             by_default_route: false,
@@ -511,20 +468,6 @@ impl Selection {
     fn link(link: u32) -> Selection {
         Selection { link, range: None }
     }
-}
-
-fn gateways(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
-    let mut all = Vec::new();
-    for attribute in attributes {
-        match attribute {
-            RouteAttribute::Gateway(gateway) => all.extend(from_route(gateway)),
-            RouteAttribute::MultiPath(hops) => {
-                all.extend(hops.iter().flat_map(|hop| gateways(&hop.attributes)))
-            }
-            _ => {}
-        }
-    }
-    all
 }
 
 /// Returns a route's preferred source address.

@@ -78,6 +78,20 @@ impl BootedHosts {
         self.switch.netns()
     }
 
+    /// Gives a host the further interface `ethNUMBER`, on the switch's bridge `brNUMBER`.
+    pub fn add_link(&self, name: &str, number: u8) {
+        let [host, switch] = [&self.running[name], &self.switch].map(|it| it.netns().display().to_string());
+        let (port, mac) = (format!("{name}-{number}"), format!("02:00:00:00:0{number}:0{}", &name[1..]));
+        let words = format!(
+            "link add eth{number} address {mac} netns {host} type veth peer name {port} netns {switch}"
+        );
+        crate::run("ip", words.split(' ')).ok();
+        let script = format!(
+            "ip link show br{number} || ip link add br{number} up type bridge mcast_snooping 0; ip link set {port} master br{number} up"
+        );
+        run_ok(&self.switch, &script);
+    }
+
     pub fn attempt(&self, name: &str, script: &str) -> Run {
         self.running[name].run(&format!("cd /root\n{script}")).unwrap().into()
     }

@@ -14,6 +14,7 @@ pub mod booted_hosts;
 pub mod calls;
 mod capture;
 mod cluster;
+mod daemon;
 mod datagrams;
 mod echo;
 pub mod envoy;
@@ -60,6 +61,7 @@ use tartan_kernel::netns;
 
 pub use capture::Capture;
 pub use cluster::{Lab, Run, programs, run, run_command};
+pub use daemon::Daemon;
 pub use datagrams::Place;
 pub use echo::Echo;
 pub use fault_sequence::{FaultSequence, SeededRng};

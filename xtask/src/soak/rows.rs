@@ -114,6 +114,8 @@ const ROWS: &[Row] = &[
         .of(SOAK, "booted::power_cut_with_a_late_store"),
     row("firewall-steps", "the printed steps for the real firewalld and ufw, and then `join`")
         .of(SOAK, "booted::the_printed_firewall_steps_let_a_host_join"),
+    row("advertisements", "hosts learn the same IPv6 routes and addresses with Tartan: the kernel, networkd and NetworkManager")
+        .of(SOAK, "advertisements::"),
     row("hails", "100 bursts of 12 random faults on a node, routed and bridged: everything is repaired")
         .of("drills", "bursts_of_random_damage")
         .with("TARTAN_HAILS", "100"),
@@ -224,6 +226,9 @@ const ROWS: &[Row] = &[
         .of("egress", "gateway::faults::")
         .with("TARTAN_GATEWAY_SEEDS", "50")
         .timed(),
+    row("gateway-sources", "every connection has the source that `explain` names, with 40 random sets of gateways")
+        .of("egress", "gateway::several::random_")
+        .with("TARTAN_GATEWAY_SEEDS", "40"),
     row("gateway-failover", "new connections work 3 s after an egress gateway's cable is pulled, with ARP, NDP and BGP")
         .of("egress", "gateway::failover::")
         .timed(),

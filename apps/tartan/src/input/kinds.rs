@@ -13,7 +13,7 @@ const RESTRICTING: [(&str, &str, &str); 8] = [
     // The API of Calico 2.
     ("", "policy", USE_POLICY),
     ("", "NetworkPolicy", USE_POLICY),
-    ("cilium.io", "EgressGatewayPolicy", USE_POLICY),
+    ("cilium.io", "EgressGatewayPolicy", "write it as an EgressGateway (tartan.dev/v1alpha1)"),
     ("projectcalico.org", "Policy", USE_POLICY),
     (
         "projectcalico.org",

@@ -240,6 +240,17 @@ impl Manifest {
             self.warnings.extend(warnings.map(|Diagnostic { line, column, message }| {
                 format!("{file}:{}:{column}: {message}", part.offset + line)
             }));
+            if let Object::EgressGateway(gateway) = &object
+                && let Some(namespace) =
+                    head.metadata.as_ref().and_then(|metadata| metadata.namespace.as_deref())
+                && gateway.spec.namespace_selector.is_none()
+            {
+                self.warnings.push(format!(
+                    "{file}:{first}: an EgressGateway has no namespace, so it selects pods in all of them; add \
+                     namespaceSelector: kubernetes.io/metadata.name == '{}'",
+                    short(namespace)
+                ));
+            }
             self.objects.push(object);
         }
         Ok(())

@@ -6,6 +6,7 @@ mod sweep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use tartan_dataplane::egress;
 use tartan_decide::query::{GatewayElection, GatewayFitness};
-use tartan_decide::{GatewayUpdate, Scope, Update, World, query};
+use tartan_decide::{GatewayUpdate, Scope, Translation, Update, World, query};
 use tartan_kernel::Kernel;
 use tartan_model::{Code, Name, NodeId};
 use tartan_threads::{Signal, Worker};
@@ -28,6 +29,7 @@ use sweep::Sweeper;
 
 /// How long a gateway must lack an active node before that is reported. An election takes less time.
 const VACANCY_DELAY: Duration = Duration::from_secs(3);
+const TRANSLATIONS_FILE: &str = "gateway-pods.json";
 const SESSION_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Gateways {
@@ -43,6 +45,8 @@ pub(crate) struct Gateways {
     sessions_at: Option<Instant>,
     /// The file that keeps the active nodes for the next agent. It must not survive a reboot.
     file: Option<PathBuf>,
+    /// The translations of local pods, as they were last saved beside that file.
+    saved: Vec<(IpAddr, Translation)>,
     vacant_since: BTreeMap<Name, Instant>,
     sweeper: Sweeper,
 }
@@ -58,6 +62,7 @@ impl Gateways {
             fitness: GatewayFitness::default(),
             sessions_at: None,
             file: None,
+            saved: Vec::new(),
             vacant_since: BTreeMap::new(),
         })
     }
@@ -70,6 +75,9 @@ impl Gateways {
                 serde_json::from_slice(&saved).unwrap_or_default(),
             )));
             state.apply(Update::Gateways(GatewayUpdate::Loaded(true)));
+            let saved = std::fs::read(file.with_file_name(TRANSLATIONS_FILE)).unwrap_or_default();
+            self.saved = serde_json::from_slice(&saved).unwrap_or_default();
+            state.apply(Update::Gateways(GatewayUpdate::Restored(self.saved.clone())));
         }
         self.file = Some(file);
     }
@@ -116,9 +124,16 @@ impl Gateways {
         self.update_fitness(world, routing, is_connected, now);
         let is_stale = mem::take(&mut self.is_stale);
         let mut has_changed = false;
+        let mut swept = 0;
         if let Some(kernel) = sync.kernel().real() {
             has_changed = is_stale && self.sweeper.note(world);
-            self.sweeper.settle(kernel, world, now);
+            swept = self.sweeper.take_swept(kernel);
+            if swept == 0 {
+                self.sweeper.settle(kernel, world, now);
+            }
+        }
+        if is_stale {
+            self.save_translations(world);
         }
         if !is_active {
             self.thread = None;
@@ -136,6 +151,10 @@ impl Gateways {
             state.apply(Update::Gateways(GatewayUpdate::Elected(elected)));
             self.is_stale = true;
             has_changed = true;
+        }
+        if swept > 0 {
+            state.apply(Update::Gateways(GatewayUpdate::Swept(swept)));
+            self.is_stale = true;
         }
         has_changed
     }
@@ -163,6 +182,21 @@ impl Gateways {
         let started = election::start(inputs, world.gateways.elected(), self.signal.clone());
         self.failure = started.as_ref().err().map(|error| format!("cannot elect egress gateways: {error:#}"));
         self.thread = started.ok();
+    }
+
+    /// Tells the next agent which connections to cut if a pod is no longer selected by then.
+    fn save_translations(&mut self, world: &World) {
+        let current = world.gateways.translations().iter().map(|(pod, it)| (*pod, it.clone()));
+        let all: Vec<(IpAddr, Translation)> =
+            world.gateways.former().iter().cloned().chain(current).collect();
+        let Some(file) = self.file.as_ref().filter(|_| all != self.saved) else { return };
+        let text = serde_json::json!(all).to_string();
+        if let Err(error) =
+            tartan_files::replace(&file.with_file_name(TRANSLATIONS_FILE), text.as_bytes(), 0o644)
+        {
+            warn!("cannot save the pods of the egress gateways: {error}");
+        }
+        self.saved = all;
     }
 
     fn record(&self, world: &World, elected: &BTreeMap<Name, NodeId>) {

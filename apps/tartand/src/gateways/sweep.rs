@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use tartan_dataplane::SysctlKey;
-use tartan_decide::World;
-use tartan_decide::query::{self, Translation, TranslationCheck};
+use tartan_decide::query::TranslationCheck;
+use tartan_decide::{Translation, World};
 use tartan_kernel::{Kernel, Translated, forget_translations};
 use tartan_model::Code;
 use tartan_threads::Job;
@@ -36,15 +36,13 @@ struct Findings {
 
 pub(super) struct Sweeper {
     local: BTreeMap<IpAddr, Translation>,
-    /// The translations that local pods have had since the last pass that succeeded.
-    former: Vec<(IpAddr, Translation)>,
     reassignments: u64,
     is_due: bool,
     /// The time of the next count. `None` while there is nothing to do without a change.
     check_at: Option<Instant>,
     started_at: Instant,
     job: Job<Result<Findings, String>>,
-    /// The number of entries in `former` that the running pass covers.
+    /// The number of former translations that the running pass covers.
     covered: usize,
     crowded: Vec<String>,
     failure: Option<String>,
@@ -54,7 +52,6 @@ impl Sweeper {
     pub(super) fn new(now: Instant) -> anyhow::Result<Sweeper> {
         Ok(Sweeper {
             local: BTreeMap::new(),
-            former: Vec::new(),
             reassignments: 0,
             is_due: false,
             check_at: None,
@@ -80,20 +77,23 @@ impl Sweeper {
         if !has_changed && !world.gateways.is_active() {
             return false;
         }
-        for (pod, old) in mem::replace(&mut self.local, query::local_translations(world)) {
-            if self.local.get(&pod).is_some_and(|new| *new != old) {
-                has_changed = true;
-                self.former.push((pod, old));
-            }
+        let translation = |pod: &IpAddr| world.gateways.translations().get(pod).cloned().unwrap_or_default();
+        let pods = world.workloads.endpoints().flat_map(|attached| &attached.endpoint.addresses);
+        for (pod, old) in mem::replace(&mut self.local, pods.map(|pod| (*pod, translation(pod))).collect()) {
+            has_changed |= self.local.get(&pod).is_some_and(|new| *new != old);
         }
         self.is_due |= has_changed;
         has_changed
     }
 
+    /// Returns the number of former translations that a finished pass has deleted the entries of.
+    pub(super) fn take_swept(&mut self, kernel: &mut Kernel) -> usize {
+        let Some(outcome) = self.job.take() else { return 0 };
+        self.finish(outcome, kernel);
+        if self.failure.is_some() { 0 } else { mem::take(&mut self.covered) }
+    }
+
     pub(super) fn settle(&mut self, kernel: &mut Kernel, world: &World, now: Instant) {
-        if let Some(outcome) = self.job.take() {
-            self.finish(outcome, kernel);
-        }
         if self.job.is_running() {
             return;
         }
@@ -106,8 +106,9 @@ impl Sweeper {
             }
             self.started_at = now;
         }
-        if mem::take(&mut self.is_due) {
-            self.start(TranslationCheck::new(world, self.former.clone()));
+        if mem::take(&mut self.is_due) || self.failure.is_none() && !world.gateways.former().is_empty() {
+            self.covered = world.gateways.former().len();
+            self.start(TranslationCheck::new(world));
             self.started_at = now;
         }
         let is_gateway = world.gateways.elected().values().any(|node| *node == world.local.id());
@@ -119,16 +120,14 @@ impl Sweeper {
     }
 
     fn start(&mut self, check: TranslationCheck) {
-        match self.job.start("egress-flows", move || pass(check)) {
-            Ok(()) => self.covered = self.former.len(),
-            Err(error) => self.failure = Some(error.to_string()),
+        if let Err(error) = self.job.start("egress-flows", move || pass(check)) {
+            self.failure = Some(error.to_string());
         }
     }
 
     fn finish(&mut self, outcome: Result<Findings, String>, kernel: &mut Kernel) {
         self.failure = outcome.as_ref().err().cloned();
         let Ok(findings) = outcome else { return };
-        self.former.drain(..self.covered);
         kernel.invalidate_flows(&findings.clients);
         self.crowded.clear();
         for ((source, _, server), count) in findings.connections {

@@ -89,9 +89,9 @@ fn interface_to(kernel: &mut impl NodeKernel, world: &World, address: IpAddr) ->
 
 fn docker_subnets(world: &World) -> Vec<Cidr> {
     let mut subnets = Vec::new();
-    for (link, addresses) in &world.services.host_links().links {
-        if is_docker_bridge(link.as_str().as_bytes()) {
-            subnets.extend(addresses.iter().map(InterfaceAddress::network));
+    for link in world.local.host().ethernet() {
+        if is_docker_bridge(link.name.as_str().as_bytes()) {
+            subnets.extend(link.subnets().map(InterfaceAddress::network));
         }
     }
     subnets

@@ -8,6 +8,7 @@ mod monitor;
 mod needs;
 mod node_kernel;
 mod other_routes;
+mod released;
 mod saved_ruleset;
 mod uplink;
 
@@ -55,6 +56,7 @@ pub struct KernelSync<K> {
     kernel: K,
     view: KernelView,
     uplink: UplinkConfig,
+    released: released::ReleasedAddresses,
     /// The network namespaces of pods whose veth pairs are being created.
     adopted: BTreeMap<AttachmentKey, tartan_dataplane::NetnsToken>,
     /// True if the next reconciliation must remove leftover links (a sweep).
@@ -124,6 +126,7 @@ impl<K: NodeKernel> KernelSync<K> {
             kernel,
             view,
             uplink,
+            released: released::ReleasedAddresses::default(),
             adopted: BTreeMap::new(),
             sweep_requested: false,
             swept: None,
@@ -163,7 +166,7 @@ impl<K: NodeKernel> KernelSync<K> {
         }
         let outcome = self.view.rows.poll_events(&mut self.kernel, now);
         self.record_read_outcome(&outcome, state);
-        if self.view.rows.take_underlay_changed(now) {
+        if self.view.rows.take_underlay_changed(now) || self.released.deadline().is_some_and(|at| now >= at) {
             self.find_uplink(state, now);
             self.find_router_links(state, now);
         }
@@ -415,7 +418,8 @@ impl<K: NodeKernel> KernelSync<K> {
     /// Returns the time at which this component next needs the event loop to run.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let view = [self.view.datapath.deadline(), self.view.fast_path.deadline(), self.view.rows.deadline()];
-        let optional = [self.sweep_at, self.retry_at].into_iter().chain(view).flatten();
+        let optional =
+            [self.sweep_at, self.retry_at, self.released.deadline()].into_iter().chain(view).flatten();
         optional.chain([self.full_resync_at]).min()
     }
 

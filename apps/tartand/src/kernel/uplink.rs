@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use tartan_decide::{ServiceUpdate, Update, query};
+use tartan_decide::{Update, query};
 use tartan_model::{Uplink, UplinkChoice};
 
 use crate::kernel::{KernelSync, NodeKernel};
@@ -40,10 +40,12 @@ impl<K: NodeKernel> KernelSync<K> {
                 self.view.rows.retry_underlay(now);
             }
         }
-        if let Some(kernel) = self.kernel.real()
-            && kernel.host_links() != state.world().services.host_links()
-        {
-            state.apply(Update::Services(ServiceUpdate::HostLinks(kernel.host_links().clone())));
+        if let Some(kernel) = self.kernel.real() {
+            let mut host = kernel.host_network().clone();
+            self.released.update(state.world().local.host(), &mut host, now);
+            if host != *state.world().local.host() {
+                state.apply(Update::Host(host));
+            }
         }
     }
 

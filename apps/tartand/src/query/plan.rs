@@ -55,6 +55,9 @@ impl View<'_> {
             if let Object::ClusterNetwork(network) = &mut object {
                 network.size_blocks(world.networks.get(&network.metadata.name));
             }
+            if let Object::EgressGateway(gateway) = &mut object {
+                query::set_gateway_age(&world, gateway);
+            }
             let update = Update::from_object(object);
             // `World::apply` does not reject updates of objects.
             let _ = world.apply(update.map_err(|error| failure(FailureCode::Invalid, error.to_string()))?);

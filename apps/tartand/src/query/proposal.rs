@@ -2,6 +2,7 @@
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::query;
+use tartan_model::Cidr;
 use tartan_objects::calico::IpPool;
 use tartan_objects::egress::EgressGateway;
 use tartan_objects::network::Network;
@@ -55,7 +56,12 @@ impl NetworkProposal {
         if self.networks.is_empty() && self.pools.is_empty() && self.gateways.is_empty() {
             return None;
         }
-        if let Some(conflict) = query::gateway_conflict(world, &self.gateways) {
+        let mut ranges: Vec<Cidr> = self.networks.iter().flat_map(Network::ranges).collect();
+        ranges.extend(self.networks.iter().flat_map(|network| &network.service_ranges));
+        let for_pods =
+            self.pools.iter().filter(|pool| pool.spec.load_balancer_range().is_none() && !pool.spec.disabled);
+        ranges.extend(for_pods.filter_map(|pool| pool.spec.cidr));
+        if let Some(conflict) = query::gateway_conflict(world, &self.gateways, &ranges) {
             return Some(conflict);
         }
         let (network, conflict) = query::conflicts(world, &self.networks, &self.pools)?;

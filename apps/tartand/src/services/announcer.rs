@@ -9,7 +9,7 @@ use anyhow::Context;
 use tartan_decide::World;
 use tartan_decide::query::LinkAddress;
 use tartan_kernel::AddressProxy;
-use tartan_model::{Code, Family, IfName, Name, Names, NodeId, ObjectName};
+use tartan_model::{Code, Family, IfName, InterfaceAddress, Name, Names, NodeId, ObjectName};
 use tartan_services::election::{Cluster, Holder, RateLimit, Risk};
 use tartan_threads::{Signal, Worker};
 use tracing::warn;
@@ -147,10 +147,21 @@ impl Announcer {
         }
         let own = world.local.id();
         let members = world.peers.iter().map(|node| node.id).chain([own]).collect();
-        let nodes =
-            world.peers.iter().flat_map(|node| node.addresses.iter().map(|it| (it.address(), node.id)));
+        // Agents send their requests from a link's first address. Further ones may have moved to another node.
+        let mut nodes = BTreeMap::new();
+        for node in world.peers.iter() {
+            let first = node
+                .interfaces
+                .links
+                .iter()
+                .flat_map(|link| Family::ALL.map(|it| link.address(it)))
+                .flatten();
+            nodes.extend(
+                first.chain(node.addresses.iter().map(InterfaceAddress::address)).map(|it| (it, node.id)),
+            );
+        }
         let cluster = Cluster { own, members, silent: world.services.silent_peers().clone(), is_current };
-        Inputs { cluster, addresses, nodes: nodes.collect() }
+        Inputs { cluster, addresses, nodes }
     }
 
     /// Returns the addresses that no foreign host has, if they differ from the `known` ones.

@@ -427,7 +427,12 @@ fn entry_of(record: &Record) -> anyhow::Result<(String, Option<Vec<u8>>)> {
             (format!("{BRIDGES}{network}"), Some(serde_json::to_vec(&Number { number: *number })?))
         }
         Record::Epoch(number) => (EPOCH.into(), Some(serde_json::to_vec(number)?)),
-        Record::Uplink(uplink) => (UPLINK.into(), Some(serde_json::to_vec(uplink)?)),
+        Record::Uplink(uplink) => {
+            let mut fields: serde_json::Map<_, _> = serde_json::from_value(serde_json::to_value(uplink)?)?;
+            // Release 0.4.0 needs this field after a rollback.
+            fields.insert("accepts_routers".into(), false.into());
+            (UPLINK.into(), Some(serde_json::to_vec(&fields)?))
+        }
         Record::PathFault(peer, path, fault) => {
             (format!("{PATHS}{peer}/{path}"), fault.as_ref().map(serde_json::to_vec).transpose()?)
         }

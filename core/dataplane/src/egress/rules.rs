@@ -3,7 +3,8 @@
 use tartan_model::Family;
 
 use super::{
-    DESTINATIONS, DIRECT_GATEWAYS, EXEMPT, FLOATING, LOCAL_PODS, NODES, SELECTED, SERVED, SOURCES, TABLE,
+    DESTINATIONS, DIRECT_GATEWAYS, EXCEPTIONS, EXEMPT, FLOATING, FORMER, LOCAL_PODS, NODES, SELECTED, SERVED,
+    SOURCES, TABLE,
 };
 use crate::nftables::CtDirection::{Original, Reply};
 use crate::nftables::Field::{CtDestination, CtSource, Destination, HopLimit, NextHop, Source};
@@ -12,7 +13,7 @@ use crate::nftables::Statement::{
 };
 use crate::nftables::{
     ACCEPT, Chain, CtState, DEVICES, DROP, Field, Hook, ICMP, ICMPV6, RETURN, Rule, Statement, Table, goto,
-    is, is_family, jump,
+    is, is_family, is_not, jump,
 };
 use crate::reserved::mark::EGRESS;
 use crate::reserved::priority;
@@ -27,6 +28,8 @@ pub fn table() -> Table {
         &SELECTED,
         &DESTINATIONS,
         &SOURCES,
+        &EXCEPTIONS,
+        &FORMER,
         &SERVED,
         &EXEMPT,
         &NODES,
@@ -35,6 +38,7 @@ pub fn table() -> Table {
         &FLOATING,
     ];
     let chains = vec![
+        Chain::new("unselected", for_both(unselected)),
         Chain::new("classify", for_both(classify)),
         Chain::new("last_hop", for_both(last_hop)),
         Chain::new("to_pod", for_both(to_pod)),
@@ -85,11 +89,21 @@ fn classify(f: Family) -> Vec<Rule> {
         vec![EXEMPT[f].contains([Destination(f); 2]), RETURN],
         vec![NODES[f].contains([Destination(f)]), RETURN],
         vec![Statement::ToThisHost, RETURN],
-        vec![is_local(Source(f), f), DESTINATIONS[f].lacks([Source(f), Destination(f)]), RETURN],
+        vec![is_local(Source(f), f), DESTINATIONS[f].lacks([Source(f), Destination(f)]), goto("unselected")],
         // Another node's pod has connected to a Service on this node. Its own node did not steer the connection.
-        vec![is_remote(Source(f), f), IsDnat, RETURN],
+        vec![is_remote(Source(f), f), IsDnat, is_not(HopLimit(f), &[ONE_HOP]), RETURN],
         vec![Mark(EGRESS)],
     ]
+}
+
+/// Drops the packets of a connection that is no longer selected, but would keep the pod's address.
+fn unselected(f: Family) -> Vec<Rule> {
+    vec![vec![
+        Statement::IsConfirmed,
+        Statement::IsNotSnat,
+        FORMER[f].contains([Source(f), Destination(f)]),
+        DROP,
+    ]]
 }
 
 /// Runs after DNAT and before routing.
@@ -106,9 +120,11 @@ fn last_hop(f: Family) -> Vec<Rule> {
     let restore = || vec![SetHopLimit(f, RESTORED_HOPS), ACCEPT];
     vec![
         [vec![Marked(EGRESS)], restore()].concat(),
+        // This node has translated a steered packet's destination to a pod or a node.
+        [vec![SELECTED[f].contains([Source(f)]), IsDnat], restore()].concat(),
         // If this node has lost the conntrack entry, a reply must not create a new one. The pod's packets would count as
-        // replies to it, and would not be steered.
-        [to_selected_pod(), vec![InDirection(Reply)], restore()].concat(),
+        // replies to it, and would not be steered. The mark shows reverse path filters the route through the gateway.
+        [to_selected_pod(), vec![InDirection(Reply), Mark(EGRESS)], restore()].concat(),
         // The kernel would drop the other packets too, but its ICMP error would abort a new connection that could succeed
         // as soon as this node knows the pod.
         vec![
@@ -156,7 +172,10 @@ fn to_pod(f: Family) -> Vec<Rule> {
 }
 
 fn translate(f: Family) -> Vec<Rule> {
-    vec![vec![Marked(EGRESS), TranslateSource(f, SOURCES[f].name.clone(), vec![Source(f)])]]
+    vec![
+        vec![Marked(EGRESS), TranslateSource(f, EXCEPTIONS[f].name.clone(), vec![Source(f), Destination(f)])],
+        vec![Marked(EGRESS), TranslateSource(f, SOURCES[f].name.clone(), vec![Source(f)])],
+    ]
 }
 
 /// Drops a marked packet unless it has the egress address, or is on its way to a gateway with the pod's address. This also
@@ -169,6 +188,7 @@ fn check(f: Family) -> Vec<Rule> {
             DESTINATIONS[f].contains([Source(f), Destination(f)]),
             ACCEPT,
         ],
+        vec![InDirection(Reply), ACCEPT],
         to_gateway(is(Field::Oifname, DEVICES)),
         to_gateway(DIRECT_GATEWAYS[f].contains([NextHop(f)])),
         vec![Statement::Counter, DROP],

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tartan_model::{Cidr, Mac, NetworkName, NoUplink, Node, NodeId, Path, RouterLink, Uplink};
+use tartan_model::{Cidr, HostNetwork, Mac, NetworkName, NoUplink, Node, NodeId, Path, RouterLink, Uplink};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
@@ -40,6 +40,17 @@ pub(super) fn set_router_links(world: &mut World, links: Vec<RouterLink>) -> Eff
         return Effects::default();
     }
     invalidate_local_addresses(world);
+    dirty([Scope::Node])
+}
+
+pub(super) fn set_host(world: &mut World, host: HostNetwork) -> Effects {
+    let before = world.local.interfaces().without_routes();
+    if !world.local.set_host(host) {
+        return Effects::default();
+    }
+    if before != world.local.interfaces().without_routes() {
+        invalidate_local_addresses(world);
+    }
     dirty([Scope::Node])
 }
 

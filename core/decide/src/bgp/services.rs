@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, InterfaceAddress, Node};
+use tartan_model::{Cidr, Interface, InterfaceAddress, Node};
 use tartan_objects::calico::{GLOBAL, IpPool, NODE_PREFIX};
 use tartan_objects::network::Network;
 
 use crate::World;
-use crate::networks::egress::without;
 use crate::policy::failsafe::felix_settings;
 use crate::services::reach::{has_services, is_selected, on_link};
 
@@ -81,10 +80,10 @@ pub(crate) fn unforwarded(world: &World) -> Vec<Cidr> {
         return Vec::new();
     }
     let links = world.local.router_links().iter().flat_map(|link| &link.addresses);
-    let links = links.chain(world.services.host_links().links.values().flatten());
+    let links = links.chain(world.local.host().ethernet().flat_map(Interface::subnets));
     let subnets = world.local.uplink_addresses().chain(links).map(InterfaceAddress::network);
     let reachable: Vec<Cidr> = world.networks.iter().flat_map(Network::ranges).chain(subnets).collect();
     // A default route is never accepted as a Service range by routers, and would cut off all pods.
     let ranges = ranges(world).into_iter().filter(|range| range.length() > 0);
-    Cidr::aggregate(ranges.flat_map(|range| without(range, &reachable)))
+    Cidr::aggregate(ranges.flat_map(|range| range.without(&reachable)))
 }

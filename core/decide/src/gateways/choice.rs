@@ -20,9 +20,9 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
 pub(crate) fn decide_clients(world: &World, node: &NodeId) -> Decision {
     let Some(remote) = world.gateways.remote.get(node) else { return Decision::default() };
     let mut rows: Vec<_> = remote.addresses.iter().map(|address| NODES.element(TABLE, (*address,))).collect();
-    for (pod, gateway) in world.gateways.pods_of(remote) {
-        if let Some(source) = gateway.source(Family::of(pod)) {
-            rows.extend(egress::served(pod, source));
+    for (pod, class) in &remote.pods {
+        if class.served.egress_addresses().any(|source| Family::of(source) == Family::of(*pod)) {
+            rows.extend(egress::translated(*pod, &class.served.0));
         }
     }
     Decision { choice: Some(Choice::Gateways(rows)), ..Decision::default() }
@@ -30,6 +30,6 @@ pub(crate) fn decide_clients(world: &World, node: &NodeId) -> Decision {
 
 /// Returns true if a gateway applies to a pod of this node.
 pub(crate) fn has_local_pods(world: &World, gateway: &Gateway) -> bool {
-    let selected = world.gateways.local.values().filter_map(|index| world.gateways.all().get(*index));
-    selected.into_iter().any(|other| other.name == gateway.name)
+    let mut selected = world.gateways.local.values().flat_map(|class| class.gateways(world.gateways.all()));
+    selected.any(|(other, _)| other.name == gateway.name)
 }

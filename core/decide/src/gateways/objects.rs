@@ -1,16 +1,16 @@
 //! Derives from each EgressGateway its candidates, and the addresses with which this node would serve it.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_dataplane::services::stable_hash;
-use tartan_model::{Cidr, Family, InterfaceAddress, Name, Names, Node, NodeId};
-use tartan_objects::calico::IpPool;
+use tartan_model::{Cidr, Family, InterfaceAddress, Name, Names, Node, NodeId, SourceRoute};
 use tartan_objects::egress::{EgressGateway, EgressGatewaySpec};
 
+use super::conflicts::{address_conflict, is_on_a_node};
 use crate::networks::egress::egress_rules;
-use crate::services::node::{infrastructure, service_ranges};
-use crate::{World, addresses, bgp};
+use crate::{World, bgp};
 
 /// Maximum number of candidates of one gateway. Each has the rules for all its pods, and sends beacons to the others.
 const MAX_CANDIDATES: usize = 32;
@@ -25,27 +25,100 @@ pub(crate) struct Gateway {
     pub(crate) fault: Option<String>,
     /// False if no candidate can announce the addresses, so that they depend on static routes.
     pub(crate) is_announced: bool,
-    /// The addresses with which this node serves the gateway's pods.
-    pub(crate) sources: Vec<IpAddr>,
+    /// The addresses that Tartan announces, because no node has them on an interface.
+    pub(crate) floating: Vec<IpAddr>,
+    /// The address with which this node serves each range of destinations. The ranges do not overlap.
+    pub(crate) sources: Vec<(Cidr, IpAddr)>,
+    /// The reasons why packets or their replies may be lost.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Gateway {
-    /// Returns a warning if replies to the gateway's addresses depend on static routes.
-    pub(crate) fn routing_warning(&self) -> Option<&'static str> {
-        let warning = "its addresses are in no candidate's subnet, and no candidate has a BGP router, so they need static \
-                       routes and cannot move; choose addresses in the nodes' subnet, or add a BGPPeer";
-        (self.fault.is_none() && !self.is_announced).then_some(warning)
+    /// Returns true if this node serves the gateway's pods with this address.
+    pub(crate) fn has_source(&self, address: IpAddr) -> bool {
+        self.sources.iter().any(|(_, source)| *source == address)
     }
 
-    /// Returns the address with which this node serves the gateway's pods in a family.
-    pub(crate) fn source(&self, family: Family) -> Option<IpAddr> {
-        self.sources.iter().copied().find(|source| Family::of(*source) == family)
+    /// Returns the address that servers see while a node is the gateway, for each range of destinations. The ranges do not
+    /// overlap. A family without an address is dropped.
+    pub(crate) fn sources_on(&self, node: &Node) -> Vec<(Cidr, IpAddr)> {
+        let mut by_route: Vec<(Cidr, IpAddr)> = self
+            .spec
+            .addresses
+            .iter()
+            .map(|address| (Cidr::everything(Family::of(*address)), *address))
+            .collect();
+        if by_route.is_empty() {
+            by_route = merged(Cidr::first_matches(node.sources()));
+        }
+        let mut all = Vec::new();
+        for range in self.destinations.iter() {
+            all.extend(by_route.iter().filter_map(|(to, source)| Some((to.intersection(*range)?, *source))));
+        }
+        all
     }
 
-    /// Returns the address that servers see while a node is the gateway. `None` means that the family is dropped.
-    pub(crate) fn source_on(&self, node: &Node, family: Family) -> Option<IpAddr> {
-        if self.spec.addresses.is_empty() { node.address(family) } else { self.spec.address(family) }
+    /// Returns the address that a server sees while a node is the gateway.
+    pub(crate) fn source_on(&self, node: &Node, server: IpAddr) -> Option<IpAddr> {
+        if self.spec.addresses.is_empty() {
+            node.source_to(server)
+        } else {
+            self.spec.address(Family::of(server))
+        }
     }
+
+    /// Describes a route of a candidate that takes the packets to an interface to which their source does not belong.
+    fn misrouting(&self, node: &Node) -> Option<String> {
+        let links = node.interfaces.links.iter();
+        if links
+            .clone()
+            .all(|link| link.source_routes.is_empty() && (link.is_ethernet || link.routes.is_empty()))
+        {
+            return None;
+        }
+        for (range, source) in self.sources_on(node) {
+            for link in links.clone() {
+                for SourceRoute { to, .. } in link.source_routes.iter().filter(|it| it.from.contains(source))
+                {
+                    let usual =
+                        to.intersection(range).and_then(|common| node.interfaces.towards(common.last()));
+                    if to.overlaps(&range) && usual.is_none_or(|usual| usual.name != link.name) {
+                        return Some(format!(
+                            "on node {}, the routing rule for {source} does not apply, because packets are routed before they \
+                             get that address; route {range} through {} in the main table",
+                            node.name, link.name
+                        ));
+                    }
+                }
+            }
+            if let Some(link) = node.interfaces.towards(range.last())
+                && !link.is_ethernet
+                && !link.has(source)
+                && link.subnets().all(|own| !own.network().contains(source))
+                && (subnet_of(node, source).is_some() || node.holds(source))
+            {
+                return Some(format!(
+                    "node {} routes {range} through {}, whose other end may drop the source {source}; change the route or \
+                     the gateway's destinations",
+                    node.name, link.name
+                ));
+            }
+        }
+        None
+    }
+}
+
+/// Merges the adjacent ranges of each address.
+fn merged(ranges: Vec<(Cidr, IpAddr)>) -> Vec<(Cidr, IpAddr)> {
+    let mut by_source: BTreeMap<IpAddr, Vec<Cidr>> = BTreeMap::new();
+    for (range, source) in ranges {
+        by_source.entry(source).or_default().push(range);
+    }
+    let mut all = Vec::new();
+    for (source, ranges) in by_source {
+        all.extend(Cidr::aggregate(ranges).into_iter().map(|range| (range, source)));
+    }
+    all
 }
 
 /// Everything that does not depend on pods or on the election.
@@ -71,10 +144,14 @@ impl Catalog {
         }
         let objects: Vec<&EgressGateway> = world.objects.all().collect();
         let mut gateways = Vec::new();
-        for (index, object) in objects.iter().enumerate() {
+        for object in &objects {
             let selector = object.spec.node_selector.as_ref();
             let selected = able.iter().filter(|(_, labels)| selector.is_none_or(|it| it.matches(labels)));
-            let conflict = address_conflict(world, object, objects.iter().copied().take(index));
+            // Only Kubernetes stores two objects with one address. The older one keeps it.
+            let age =
+                |it: &EgressGateway| (it.metadata.annotations.created.clone(), it.metadata.name.clone());
+            let conflict =
+                address_conflict(world, object, objects.iter().copied().filter(|it| age(it) < age(object)));
             gateways.push(gateway(world, &own, object, selected.map(|(node, _)| *node).collect(), conflict));
         }
         Catalog {
@@ -101,10 +178,18 @@ fn gateway(
             "its nodeSelector matches no node that supports it; see the labels: tartan nodes -o json".into(),
         );
     }
+    // Another program decides which node has such an address, and the gateway follows it.
+    let (held, floating): (Vec<IpAddr>, Vec<IpAddr>) =
+        spec.addresses.iter().partition(|it| is_on_a_node(world, **it));
+    nodes.retain(|node| held.iter().all(|address| node.holds(*address)));
+    if fault.is_none() && nodes.is_empty() {
+        fault = Some(format!(
+            "another program moves {} between nodes, and no candidate has all now",
+            Names::of(&held)
+        ));
+    }
     let can_announce = |node: &&Node| {
-        spec.addresses
-            .iter()
-            .all(|address| subnet_of(node, *address).is_some() || bgp::has_router(world, node))
+        floating.iter().all(|address| subnet_of(node, *address).is_some() || bgp::has_router(world, node))
     };
     let is_announced = nodes.iter().any(can_announce);
     if is_announced {
@@ -120,64 +205,33 @@ fn gateway(
         candidates: nodes.iter().map(|node| node.id).collect(),
         fault,
         is_announced,
+        floating,
         sources: Vec::new(),
+        warnings: Vec::new(),
     };
+    if gateway.fault.is_none() && !is_announced {
+        gateway.warnings.push(
+            "its addresses are in no candidate's subnet, and no candidate has a BGP router, so they need static routes and \
+             cannot move; choose addresses in the nodes' subnet, or add a BGPPeer"
+                .into(),
+        );
+    }
+    let misrouting = nodes.iter().find_map(|node| gateway.misrouting(node));
+    gateway.warnings.extend(misrouting);
     if gateway.candidates.contains(&own.id) {
-        let mut sources: Vec<IpAddr> =
-            Family::ALL.into_iter().filter_map(|it| gateway.source_on(own, it)).collect();
         // An address on the link is used only once it is known that no other host has it.
-        let is_free = |address: &IpAddr| {
-            subnet_of(own, *address).is_none() || world.services.uncontested().contains(address)
+        let is_free = |address: IpAddr| {
+            !gateway.floating.contains(&address)
+                || subnet_of(own, address).is_none()
+                || world.services.uncontested().contains(&address)
         };
-        sources.retain(|address| spec.addresses.is_empty() || is_free(address));
-        gateway.sources = sources;
+        gateway.sources =
+            gateway.sources_on(own).into_iter().filter(|(_, source)| is_free(*source)).collect();
     }
     gateway
 }
 
 /// Returns a node's own address in the subnet that contains `address`. The node announces such an address by ARP or NDP.
 pub(crate) fn subnet_of(node: &Node, address: IpAddr) -> Option<IpAddr> {
-    node.addresses.iter().find(|own| own.network().contains(address)).map(InterfaceAddress::address)
-}
-
-/// Describes why an object cannot have one of its addresses. `others` are the objects whose addresses are taken.
-pub(crate) fn address_conflict<'a>(
-    world: &World,
-    object: &EgressGateway,
-    others: impl Iterator<Item = &'a EgressGateway> + Clone,
-) -> Option<String> {
-    for address in &object.spec.addresses {
-        let other = others.clone().find(|other| other.spec.addresses.contains(address));
-        let other = other.map(|other| format!("EgressGateway {}", other.metadata.name));
-        if let Some(owner) = other.or_else(|| owner_of(world, *address)) {
-            return Some(format!("the address {address} belongs to {owner}; choose an unused address"));
-        }
-    }
-    None
-}
-
-fn owner_of(world: &World, address: IpAddr) -> Option<String> {
-    if let Some(network) = world.networks.containing(address) {
-        return Some(format!("a pool of network {}", network.name));
-    }
-    if let Some(node) = addresses::node_with_address(world, address) {
-        let name = addresses::node_name(world, node).map_or_else(|| node.to_string(), ToString::to_string);
-        return Some(format!("node {name}"));
-    }
-    for pool in world.objects.all::<IpPool>() {
-        if pool.spec.load_balancer_range().is_some_and(|range| range.contains(address)) {
-            return Some(format!("IPPool {}, which is for LoadBalancer Services", pool.metadata.name));
-        }
-    }
-    if let Some(range) = service_ranges(world).into_iter().find(|range| range.contains(address)) {
-        return Some(format!("the Service range {range}"));
-    }
-    let known = infrastructure(world);
-    if known.routers.contains(&address) {
-        return Some("a router".into());
-    }
-    if known.store.iter().any(|server| server.ip() == address) {
-        return Some("a server of the store".into());
-    }
-    None
+    node.subnets().find(|own| own.network().contains(address)).map(InterfaceAddress::address)
 }

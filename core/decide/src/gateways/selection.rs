@@ -1,4 +1,4 @@
-//! Determines which EgressGateways select a pod. The first by name applies.
+//! Determines which EgressGateways select a pod.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -37,13 +37,12 @@ pub(crate) fn of_local<'a>(world: &'a World, endpoint: &'a Endpoint) -> impl Ite
     selecting(world, &endpoint.pod, world.workloads.labels_of(endpoint), account)
 }
 
-/// Returns the index of the gateway that applies to another node's pod.
-pub(crate) fn of_remote(world: &World, endpoint: &RemoteEndpoint<'_>) -> Option<usize> {
-    selecting(world, endpoint.pod, endpoint.labels.clone(), endpoint.service_account).next()
+pub(crate) fn of_remote(world: &World, endpoint: &RemoteEndpoint<'_>) -> Vec<usize> {
+    selecting(world, endpoint.pod, endpoint.labels.clone(), endpoint.service_account).collect()
 }
 
-/// Returns the addresses of a node's pods for whose gateway this node is a candidate, each with the gateway's index.
-pub(super) fn served_on(world: &World, node: NodeId) -> BTreeMap<IpAddr, usize> {
+/// Returns the addresses of a node's pods that this node may have to serve, each with the indexes of its gateways.
+pub(super) fn served_on(world: &World, node: NodeId) -> BTreeMap<IpAddr, Vec<usize>> {
     let own = world.local.id();
     let gateways = world.gateways.all();
     let mut pods = BTreeMap::new();
@@ -52,10 +51,10 @@ pub(super) fn served_on(world: &World, node: NodeId) -> BTreeMap<IpAddr, usize> 
     }
     for (key, _) in world.workloads.published_by(&node) {
         if let Some(endpoint) = world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam)
-            && let Some(index) = of_remote(world, &endpoint)
-            && gateways.get(index).is_some_and(|gateway| gateway.candidates.contains(&own))
+            && let indexes = of_remote(world, &endpoint)
+            && indexes.iter().filter_map(|index| gateways.get(*index)).any(|it| it.candidates.contains(&own))
         {
-            pods.extend(endpoint.addresses.iter().map(|address| (*address, index)));
+            pods.extend(endpoint.addresses.iter().map(|address| (*address, indexes.clone())));
         }
     }
     pods

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use tartan_dataplane::egress::{self, DIRECT_GATEWAYS, FLOATING, NODES, TABLE};
-use tartan_dataplane::reserved::{ROUTING, metric};
+use tartan_dataplane::reserved::{REPLY_TABLES, ROUTING, metric};
 use tartan_dataplane::services::stable_hash;
-use tartan_dataplane::{Route, RouteTable, Row};
+use tartan_dataplane::{Route, RouteTable, Row, RulePriority, Sysctl, SysctlKey};
 use tartan_model::{Cidr, Endpoint, Family, IfName, Mac, Name, Names, NetworkName, Node, NodeId, Path};
 
+use super::class::Class;
 use super::objects::{Gateway, subnet_of};
-use super::selection;
 use crate::{Choice, Condition, PeerRoutes, Phase, Scope, World, paths};
 
 /// The part of the desired state that depends on the election.
@@ -18,8 +19,10 @@ use crate::{Choice, Condition, PeerRoutes, Phase, Scope, World, paths};
 pub(crate) struct Steering {
     pub(crate) rows: Vec<Row>,
     pub(crate) conditions: Vec<Condition>,
-    /// The gateway's node for each local pod address that is steered.
-    pub(crate) steered: BTreeMap<IpAddr, NodeId>,
+    /// Each local pod address that is steered, with a gateway's node and the destinations that go there.
+    steered: Vec<(IpAddr, NodeId, Arc<[Cidr]>)>,
+    /// The interfaces on which replies to this node's egress addresses arrive.
+    pub(crate) links: BTreeSet<IfName>,
     /// The destinations that WireGuard must carry to each gateway's node. They do not overlap between nodes.
     pub(crate) destinations: BTreeSet<(Cidr, NodeId)>,
     /// The addresses that this node announces by BGP.
@@ -39,15 +42,23 @@ impl Steering {
             steering: Steering::default(),
             ways: BTreeMap::new(),
             tables: BTreeMap::new(),
+            plans: BTreeMap::new(),
         };
         builder.add_own_addresses();
         for attached in world.workloads.endpoints().filter(|attached| attached.phase != Phase::Leaving) {
-            if let Some(gateway) = world.gateways.of_interface(&attached.endpoint.key) {
-                builder.add_pod(&attached.endpoint, gateway);
+            if let Some(class) = world.gateways.of_interface(&attached.endpoint.key) {
+                builder.add_pod(&attached.endpoint, class);
             }
         }
+        builder.add_former();
         builder.add_conditions();
         builder.steering
+    }
+
+    /// Returns the local pod addresses that are steered to a node, each with a range of destinations.
+    pub(crate) fn routes_to(&self, node: NodeId) -> Vec<(IpAddr, Cidr)> {
+        let steered = self.steered.iter().filter(|(_, to, _)| *to == node);
+        steered.flat_map(|(pod, _, ranges)| ranges.iter().map(|range| (*pod, *range))).collect()
     }
 }
 
@@ -59,8 +70,27 @@ struct Builder<'a> {
     own: Node,
     steering: Steering,
     ways: BTreeMap<(NodeId, &'a NetworkName, Family), Way>,
-    /// The node and the network of each routing table in use.
-    tables: BTreeMap<RouteTable, (NodeId, &'a NetworkName)>,
+    /// The purpose and the network of each routing table in use.
+    tables: BTreeMap<RouteTable, (Vec<u8>, &'a NetworkName)>,
+    /// The plans by the gateways of a class.
+    plans: BTreeMap<(Vec<usize>, &'a NetworkName, Family), Option<Plan>>,
+}
+
+/// How the pods of one class, network and family are steered.
+#[derive(Clone)]
+struct Plan {
+    table: RouteTable,
+    first: RulePriority,
+    nodes: Vec<(NodeId, Arc<[Cidr]>)>,
+}
+
+/// The destinations of one gateway that go to another node.
+struct Leg<'a> {
+    gateway: &'a Gateway,
+    node: NodeId,
+    ranges: Arc<[Cidr]>,
+    route: Route,
+    path: Path,
 }
 
 impl<'a> Builder<'a> {
@@ -68,20 +98,24 @@ impl<'a> Builder<'a> {
         let gateways = &self.world.gateways;
         let rows = &mut self.steering.rows;
         rows.extend(egress::exempt(gateways.pools()));
-        rows.extend(self.own.all_addresses().map(|address| NODES.element(TABLE, (address,))));
+        rows.extend(self.own.host_addresses().map(|address| NODES.element(TABLE, (address,))));
         // Gateways without addresses share this node's.
         let mut destinations: BTreeMap<IpAddr, Vec<Cidr>> = BTreeMap::new();
         for gateway in gateways.all() {
-            for source in &gateway.sources {
-                destinations.entry(*source).or_default().extend(gateway.destinations.iter());
+            for (range, source) in &gateway.sources {
+                destinations.entry(*source).or_default().push(*range);
             }
         }
         for (source, ranges) in destinations {
             rows.extend(egress::destinations_of(source, &ranges));
+            let own = subnet_of(&self.own, source).unwrap_or(source);
+            self.steering
+                .links
+                .extend(self.world.local.link_with(&[own]).filter(|link| *link != IfName::LOOPBACK));
         }
-        for gateway in gateways.all().iter().filter(|gateway| !gateway.spec.addresses.is_empty()) {
+        for gateway in gateways.all() {
             let is_serving = gateways.is_loaded() && gateways.active(gateway) == Some(self.own.id);
-            for address in gateway.sources.iter().copied() {
+            for address in gateway.floating.iter().copied().filter(|address| gateway.has_source(*address)) {
                 rows.push(FLOATING.element(TABLE, (address,)));
                 match subnet_of(&self.own, address) {
                     // The kernel answers ARP for a proxy entry only if the address is routed to another link
@@ -97,86 +131,169 @@ impl<'a> Builder<'a> {
         }
     }
 
-    fn add_pod(&mut self, endpoint: &'a Endpoint, gateway: &Gateway) {
-        let Some(node) = self.world.gateways.active(gateway) else { return };
-        for address in endpoint.addresses.iter().copied() {
-            let family = Family::of(address);
-            if node == self.own.id {
-                if let Some(source) = gateway.source(family) {
-                    self.steering.rows.extend(egress::served(address, source));
-                }
-                continue;
+    fn add_pod(&mut self, endpoint: &'a Endpoint, class: &'a Class) {
+        for pod in endpoint.addresses.iter().copied() {
+            let translation = self.world.gateways.translations().get(&pod);
+            self.steering.rows.extend(translation.iter().flat_map(|it| egress::translated(pod, &it.0)));
+            let key =
+                (class.shares.iter().map(|it| it.gateway).collect(), &endpoint.network, Family::of(pod));
+            if !self.plans.contains_key(&key) {
+                let plan = self.plan(class, &endpoint.network, Family::of(pod));
+                self.plans.insert(key.clone(), plan);
             }
-            let has_source =
-                self.world.peers.get(&node).is_some_and(|it| gateway.source_on(it, family).is_some());
-            if has_source
-                && gateway.destinations.iter().any(|range| range.family() == family)
-                && let Err(reason) = self.steer(address, &endpoint.network, gateway, node)
-            {
-                let name = self.world.peers.name_of(&node);
-                let reason = format!("its active node {name} is unreachable for {family}: {reason}");
-                self.steering.obstacles.insert((gateway.name.clone(), family), reason);
+            if let Some(Some(Plan { table, first, nodes })) = self.plans.get(&key) {
+                self.steering.rows.extend(egress::steered(pod, *table, *first));
+                self.steering.steered.extend(nodes.iter().map(|(node, ranges)| (pod, *node, ranges.clone())));
             }
         }
     }
 
-    fn steer(
+    fn add_former(&mut self) {
+        let mut by_pod: BTreeMap<IpAddr, Vec<Cidr>> = BTreeMap::new();
+        for (pod, translation) in self.world.gateways.former() {
+            let steered = translation
+                .0
+                .iter()
+                .filter(|(it, source)| it.family() == Family::of(*pod) && source.is_none());
+            by_pod.entry(*pod).or_default().extend(steered.map(|(range, _)| *range));
+        }
+        for (pod, ranges) in by_pod.into_iter().filter(|(_, ranges)| !ranges.is_empty()) {
+            self.steering.rows.extend(egress::formerly_steered(pod, &ranges));
+        }
+    }
+
+    /// Adds the routes for a class. Returns `None` if none of its packets go to another node.
+    fn plan(&mut self, class: &'a Class, network: &'a NetworkName, family: Family) -> Option<Plan> {
+        let mut legs = Vec::new();
+        let mut count = 0;
+        for (gateway, ranges) in class.gateways(self.world.gateways.all()) {
+            let ranges: Arc<[Cidr]> =
+                ranges.iter().copied().filter(|range| range.family() == family).collect();
+            if !ranges.is_empty() {
+                count += 1;
+                legs.extend(self.leg(gateway, ranges, network, family));
+            }
+        }
+        let node = legs.first()?.node;
+        // All classes that use only one node share a table with a default route.
+        let is_single = legs.len() == count && legs.iter().all(|leg| leg.node == node);
+        let names = class.gateways(self.world.gateways.all()).map(|(gateway, _)| gateway.name.as_str());
+        let purpose =
+            if is_single { node.bytes().to_vec() } else { names.collect::<Vec<_>>().join(" ").into() };
+        let (first, table) = match (
+            RulePriority::before(&self.world.local.host().rules, family),
+            self.table_for(purpose, network),
+        ) {
+            (Ok(first), Some(table)) => (first, table),
+            (Err(priority), _) => {
+                let reason = format!(
+                    "another program's routing rule {priority} takes the packets; give it a priority above 10"
+                );
+                return self.give_up(&legs, family, &reason);
+            }
+            (_, None) => {
+                return self.give_up(
+                    &legs,
+                    family,
+                    "this node's pods use more than 96 gateway nodes and combinations",
+                );
+            }
+        };
+        let mut nodes = Vec::new();
+        for Leg { node, ranges, route, path, .. } in legs {
+            let ranges = if is_single { [Cidr::everything(family)].into() } else { ranges };
+            self.add_way(&route, path);
+            self.steering
+                .rows
+                .extend(ranges.iter().map(|dst| Row::Route(Route { table, dst: *dst, ..route.clone() })));
+            nodes.push((node, ranges));
+        }
+        Some(Plan { table, first, nodes })
+    }
+
+    fn leg(
         &mut self,
-        pod: IpAddr,
+        gateway: &'a Gateway,
+        ranges: Arc<[Cidr]>,
         network: &'a NetworkName,
-        gateway: &Gateway,
-        node: NodeId,
-    ) -> Result<(), String> {
-        let family = Family::of(pod);
+        family: Family,
+    ) -> Option<Leg<'a>> {
         let world = self.world;
+        let node = world.gateways.active(gateway).filter(|node| *node != self.own.id)?;
+        gateway.source_on(world.peers.get(&node)?, ranges.first()?.first())?;
         let way =
             self.ways.entry((node, network, family)).or_insert_with(|| way_to(world, node, network, family));
-        let (route, path) = way.clone()?;
-        if !self.reserve_destinations(gateway, node, family) && path == Path::WireGuard {
-            return Err(
-                "WireGuard chooses its peer by destination, and another EgressGateway has some of the same; \
-                        give them different destinations, or the same single node"
-                    .into(),
-            );
+        match way.clone() {
+            Ok((_, path)) if !self.reserve_destinations(&ranges, node) && path == Path::WireGuard => {
+                let reason = "WireGuard chooses its peer by destination, and another EgressGateway has some of the same; \
+                              give them different destinations, or the same single node";
+                self.add_obstacle(gateway, node, family, reason);
+            }
+            Ok((route, path)) => return Some(Leg { gateway, node, ranges, route, path }),
+            Err(reason) => self.add_obstacle(gateway, node, family, &reason),
         }
-        let table =
-            self.table_for(node, network).ok_or("this node's pods use more than 100 gateway nodes")?;
+        None
+    }
+
+    fn give_up(&mut self, legs: &[Leg<'_>], family: Family, reason: &str) -> Option<Plan> {
+        for leg in legs {
+            self.add_obstacle(leg.gateway, leg.node, family, reason);
+        }
+        None
+    }
+
+    fn add_obstacle(&mut self, gateway: &Gateway, node: NodeId, family: Family, reason: &str) {
+        let reason = format!(
+            "its active node {} is unreachable for {family}: {reason}",
+            self.world.peers.name_of(&node)
+        );
+        self.steering.obstacles.insert((gateway.name.clone(), family), reason);
+    }
+
+    /// Adds the rows that let packets take a route to a gateway, and their replies come back.
+    fn add_way(&mut self, route: &Route, path: Path) {
         let rows = &mut self.steering.rows;
         if path == Path::Direct {
             rows.extend(route.next_hops().iter().map(|hop| DIRECT_GATEWAYS.element(TABLE, (hop.gateway,))));
         }
-        rows.push(Row::Route(Route { table, ..route }));
-        rows.extend(egress::steered(pod, table));
-        self.steering.steered.insert(pod, node);
-        Ok(())
+        // Even a loose reverse path filter needs a route to the server, and a node may have none but this one.
+        let has_default_route = self.own.interfaces.routes().iter().any(|(range, _)| *range == route.dst);
+        for link in route.links().filter(|_| route.dst.family() == Family::Ipv4).cloned() {
+            if self.world.local.uplink().is_none_or(|uplink| uplink.name != link) {
+                rows.push(Row::Sysctl(Sysctl { key: SysctlKey::LinkValidMark(link), value: 1 }));
+            } else if !has_default_route {
+                rows.push(Row::Sysctl(Sysctl { key: SysctlKey::UplinkValidMark(link), value: 1 }));
+            }
+        }
     }
 
-    /// Assigns a gateway's destinations in a family to a node. Returns false if another node has some of them.
-    fn reserve_destinations(&mut self, gateway: &Gateway, node: NodeId, family: Family) -> bool {
+    /// Assigns destinations to a node. Returns false if another node has some of them.
+    fn reserve_destinations(&mut self, ranges: &[Cidr], node: NodeId) -> bool {
         if self.own.wireguard.is_none() {
             return true;
         }
         let pools = self.world.gateways.pools();
-        let mut ranges: Vec<Cidr> = gateway.destinations.to_vec();
-        ranges.retain(|range| range.family() == family && !pools.iter().any(|pool| pool.covers(range)));
+        let ranges = ranges.iter().copied().filter(|range| !pools.iter().any(|pool| pool.covers(range)));
         let reserved = &mut self.steering.destinations;
         if reserved
             .iter()
-            .any(|(taken, other)| *other != node && ranges.iter().any(|range| range.overlaps(taken)))
+            .any(|(taken, other)| *other != node && ranges.clone().any(|range| range.overlaps(taken)))
         {
             return false;
         }
-        reserved.extend(ranges.into_iter().map(|range| (range, node)));
+        reserved.extend(ranges.map(|range| (range, node)));
         true
     }
 
-    /// Returns the routing table for a node and a network. The choice starts at a hash, so that it rarely changes when
+    /// Returns the routing table for a purpose and a network. The choice starts at a hash, so that it rarely changes when
     /// other tables come and go.
-    fn table_for(&mut self, node: NodeId, network: &'a NetworkName) -> Option<RouteTable> {
+    fn table_for(&mut self, purpose: Vec<u8>, network: &'a NetworkName) -> Option<RouteTable> {
         let count = ROUTING.count();
-        let first = stable_hash(&[node.bytes(), network.as_str().as_bytes()]) % count as u64;
-        let mut tables = ROUTING.cycle().skip(first as usize).take(count).filter_map(RouteTable::new);
-        tables.find(|table| *self.tables.entry(*table).or_insert((node, network)) == (node, network))
+        let first = stable_hash(&[&purpose, network.as_str().as_bytes()]) % count as u64;
+        let ids = ROUTING.cycle().skip(first as usize).take(count).filter(|id| !REPLY_TABLES.contains(id));
+        let user = (purpose, network);
+        ids.filter_map(RouteTable::new)
+            .find(|table| *self.tables.entry(*table).or_insert_with(|| user.clone()) == user)
     }
 
     fn add_conditions(&mut self) {
@@ -191,23 +308,25 @@ impl<'a> Builder<'a> {
                     reason,
                     super::choice::has_local_pods(world, gateway),
                 ));
-            } else if let Some(reason) = gateway.routing_warning() {
-                conditions.push(Condition::GatewayWarning { gateway: name(), reason: reason.into() });
+            }
+            for reason in gateway.warnings.iter().cloned() {
+                conditions.push(Condition::GatewayWarning { gateway: name(), reason });
             }
         }
         for ((gateway, _), reason) in &self.steering.obstacles {
             conditions.push(Condition::gateway_fault(gateway.clone(), reason.clone(), true));
         }
         let mut shadowed: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        for endpoint in world.workloads.interfaces().filter(|it| gateways.of_interface(&it.key).is_some()) {
-            for index in selection::of_local(world, endpoint).skip(1) {
-                shadowed.entry(index).or_default().push(&endpoint.pod);
+        for endpoint in world.workloads.interfaces() {
+            let shares = gateways.of_interface(&endpoint.key).into_iter().flat_map(|class| &class.shares);
+            for share in shares.skip(1).filter(|share| share.ranges.is_empty()) {
+                shadowed.entry(share.gateway).or_default().push(&endpoint.pod);
             }
         }
         for (index, pods) in shadowed {
             let Some(gateway) = gateways.all().get(index) else { continue };
             let reason = format!(
-                "it does not apply to {}, because an EgressGateway with an earlier name selects them; narrow the selectors",
+                "it does not apply to {}, because EgressGateways with earlier names have all of its destinations; rename it, or use excludedDestinations there",
                 Names::of(pods)
             );
             conditions.push(Condition::GatewayWarning { gateway: gateway.name.clone(), reason });

@@ -159,20 +159,7 @@ fn admitted_clients(own: &NetworkRanges<'_>, family: Family) -> impl Iterator<It
 /// own node, which does not know the connection. Local pods are exempted individually, whichever block their address is
 /// from ([`tartan_dataplane::masquerade::LOCAL_PODS`]).
 fn from_outside(pool: Cidr, taken: &[Cidr]) -> impl Iterator<Item = (Cidr, Cidr)> {
-    without(Cidr::everything(pool.family()), taken).into_iter().map(move |from| (from, pool))
-}
-
-/// Returns the parts of a range that do not overlap any of the `taken` ranges.
-pub(crate) fn without(range: Cidr, taken: &[Cidr]) -> Vec<Cidr> {
-    let taken: Vec<Cidr> = taken.iter().copied().filter(|other| other.overlaps(&range)).collect();
-    if taken.is_empty() {
-        return vec![range];
-    }
-    if taken.iter().any(|other| other.covers(&range)) {
-        return Vec::new();
-    }
-    let halves = [0, 1].map(|half| range.part(range.length() + 1, half));
-    halves.into_iter().flatten().flat_map(|half| without(half, &taken)).collect()
+    Cidr::everything(pool.family()).without(taken).into_iter().map(move |from| (from, pool))
 }
 
 /// Returns the pairs from one network's ranges to the ranges of all other networks.

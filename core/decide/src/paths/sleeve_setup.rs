@@ -44,9 +44,9 @@ pub struct SleevePeer {
     pub key: Option<PublicKey>,
     /// The peer's blocks in all networks.
     pub blocks: Vec<Cidr>,
-    /// The addresses of this node's pods whose egress gateway is the peer.
+    /// The addresses of this node's pods whose egress gateway is the peer, each with a range of destinations.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub egress_clients: Vec<IpAddr>,
+    pub egress_routes: Vec<(IpAddr, Cidr)>,
     /// This node's source address for VXLAN to the peer, or `None` if IPsec is not used for the peer.
     pub ipsec_from: Option<IpAddr>,
     /// True if VXLAN with IPsec works. A key change is then complete only after the kernel has applied it, too. This
@@ -112,7 +112,6 @@ fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
     let ipsec_from = (is_vxlan_encrypted && !has_nat).then_some(underlay.local);
     let networks = world.networks.names();
     let fails = |path| world.peers.path_state(peer, path).fault.is_some();
-    let steered = world.gateways.steering().steered.iter();
     Some(SleevePeer {
         address: SocketAddr::new(underlay.remote, end.port.get()),
         is_behind_nat: has_nat && peer.translated_address(underlay.family).is_some(),
@@ -120,7 +119,7 @@ fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
         needs_keepalive: is_hidden(own),
         key: end.key.filter(|_| paths::encryption::shared_key(world, peer).is_none()),
         blocks: networks.flat_map(|network| world.ipam.served_blocks(network, &peer.id)).collect(),
-        egress_clients: steered.filter(|(_, node)| **node == peer.id).map(|(pod, _)| *pod).collect(),
+        egress_routes: world.gateways.steering().routes_to(peer.id),
         ipsec_from,
         is_on_vxlan: ipsec_from.is_some() && !fails(Path::Vxlan),
         is_fallback: fails(Path::Direct) || fails(Path::Vxlan) || fails(Path::WireGuard),

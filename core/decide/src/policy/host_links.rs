@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::{Cidr, IfName, Name, Node, NodeName, ObjectName, Path};
+use tartan_model::{Cidr, IfName, InterfaceAddress, Name, Node, NodeName, ObjectName, Path};
 use tartan_objects::calico::{HostEndpointSpec, HostInterface};
 use tartan_objects::endpoint::{automatic_host_labels, valid_labels};
 use tartan_objects::label::Labels;
@@ -101,8 +101,8 @@ pub(crate) fn local_links(policy: &PolicyState, inputs: PolicyInputs<'_>) -> (Ho
 
 /// Returns the host endpoint that applies at each node address, or `None` for an address at which none applies.
 ///
-/// Only nodes that have a host endpoint for a specific interface, or one with `expectedIPs`, are included. On other
-/// nodes, the wildcard host endpoint (`interfaceName: "*"`) has every address.
+/// Only nodes that have a host endpoint for a specific interface, one with `expectedIPs`, or further addresses are included. On
+/// other nodes, the wildcard host endpoint (`interfaceName: "*"`) has every address.
 pub(crate) fn enforcing_hosts(
     policy: &PolicyState,
     inputs: PolicyInputs<'_>,
@@ -118,11 +118,16 @@ pub(crate) fn enforcing_hosts(
             affected_nodes.insert(&spec.node);
         }
     }
-    if affected_nodes.is_empty() {
-        return BTreeMap::new();
+    let has_further_addresses = |node: &Node| node.interfaces.addresses().count() > node.addresses.len();
+    let mut nodes: BTreeMap<Name, Node> = BTreeMap::new();
+    for node in inputs.peers.iter().chain(&inputs.local.node()) {
+        if let Some(name) = to_name(&node.name)
+            && (affected_nodes.contains(&name) || has_further_addresses(node))
+        {
+            nodes.insert(name, node.clone());
+        }
     }
-    let nodes = inputs.peers.with_local(inputs.local).filter_map(|node| Some((to_name(&node.name)?, node)));
-    let nodes: BTreeMap<Name, Node> = nodes.filter(|(name, _)| affected_nodes.contains(name)).collect();
+    affected_nodes.extend(nodes.keys());
     let mut by_node: BTreeMap<&Name, Vec<(&Name, &Host)>> = BTreeMap::new();
     for (name, host) in all_hosts.iter().filter(|(_, host)| affected_nodes.contains(&host.node)) {
         by_node.entry(&host.node).or_default().push((name, host));
@@ -134,6 +139,14 @@ pub(crate) fn enforcing_hosts(
         let node = nodes.get(name);
         // A host endpoint applies to its whole interface, even if it lists the addresses of only one family.
         addresses.extend(node.into_iter().flat_map(Node::all_addresses));
+        // Another node can have the same private address, or have taken a floating one.
+        let is_ambiguous = |address: &IpAddr| {
+            node.is_some_and(|node| node.id != inputs.local.id())
+                && inputs.local.interfaces().with_address(*address).is_some()
+        };
+        let further =
+            node.iter().flat_map(|node| node.interfaces.links.iter()).flat_map(|link| &link.addresses);
+        addresses.extend(further.map(InterfaceAddress::address).filter(|address| !is_ambiguous(address)));
         if let Some(node) = node
             && hosts.iter().any(|(_, host)| !is_for_one_link(host))
         {
@@ -205,12 +218,16 @@ pub(crate) fn addresses_of_node(inputs: PolicyInputs<'_>, node: &Node) -> Vec<Ip
     all
 }
 
-/// Infers the interface for an address. Nodes do not publish their interface names, so other nodes' uplinks are assumed
-/// to have the same name as this node's.
+/// Returns the interface through which packets reach a node's address, or a pod's.
 fn link_to(inputs: PolicyInputs<'_>, node: Option<&Node>, address: IpAddr) -> Link {
-    let uplink = || inputs.local.uplink().map_or(Link::Unknown, |uplink| Link::Named(uplink.name.clone()));
+    // Release 0.4.0 does not publish the names of its interfaces.
+    let name = node.and_then(Node::uplink).map(|it| &it.name).or(inputs.local.uplink().map(|it| &it.name));
+    let uplink = || name.map_or(Link::Unknown, |name| Link::Named(name.clone()));
     if node.is_some_and(|node| node.all_addresses().any(|own| own == address)) {
         return uplink();
+    }
+    if let Some(link) = node.and_then(|node| node.interfaces.with_address(address)) {
+        return Link::Named(link.name.clone());
     }
     let own =
         node.filter(|node| node.id == inputs.local.id()).and_then(|_| inputs.local.link_with(&[address]));

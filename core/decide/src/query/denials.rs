@@ -337,7 +337,7 @@ fn address_owners(world: &World) -> AddressOwners<'_> {
         nodes.extend(world.peers.get(&owner).map(|node| (address, node.name.clone())));
     }
     for node in world.peers.with_local(&world.local) {
-        nodes.extend(node.all_addresses().map(|address| (address, node.name.clone())));
+        nodes.extend(node.host_addresses().map(|address| (address, node.name.clone())));
     }
     AddressOwners { pods: others.chain(own).collect(), nodes, aliases: world.policy.aliases() }
 }

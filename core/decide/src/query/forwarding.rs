@@ -43,9 +43,9 @@ fn interface_to(world: &World, address: IpAddr) -> Option<Interface> {
         }
         return Some(Interface::Named(world.local.uplink()?.name.clone()));
     }
-    for (link, subnets) in &world.services.host_links().links {
-        if subnets.iter().any(|subnet| subnet.network().contains(address)) {
-            return Some(Interface::Named(link.clone()));
+    for link in world.local.host().ethernet() {
+        if link.subnets().any(|subnet| subnet.network().contains(address)) {
+            return Some(Interface::Named(link.name.clone()));
         }
     }
     Some(Interface::Other)

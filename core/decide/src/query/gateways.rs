@@ -2,17 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tartan_api::gateways::GatewayRow;
 use tartan_dataplane::services::stable_hash;
-use tartan_model::{Family, Name, Names, Node, NodeId, PodName};
+use tartan_model::{Cidr, EXCLUDED_DESTINATIONS, Family, Name, Names, Node, NodeId, PodName};
 use tartan_objects::egress::EgressGateway;
 use tartan_services::election::{Ballot, Seat, Seats};
 
 use super::announcements::LinkAddress;
 use crate::gateways::choice::has_local_pods;
-use crate::gateways::objects::{Gateway, address_conflict, subnet_of};
+use crate::gateways::class::Class;
+use crate::gateways::conflicts::address_conflict;
+use crate::gateways::objects::{Gateway, subnet_of};
 use crate::gateways::selection;
 use crate::{Condition, Phase, World, addresses, bgp};
 
@@ -93,8 +96,9 @@ fn routed_addresses(world: &World, gateway: &Gateway) -> Vec<IpAddr> {
     if !gateway.is_announced || !gateway.candidates.contains(&world.local.id()) {
         return Vec::new();
     }
-    let mut addresses = gateway.spec.addresses.clone();
-    addresses.retain(|address| !world.local.uplink_addresses().any(|own| own.network().contains(*address)));
+    let own = world.local.node();
+    let mut addresses = gateway.floating.clone();
+    addresses.retain(|address| own.as_ref().is_none_or(|own| subnet_of(own, *address).is_none()));
     addresses
 }
 
@@ -109,18 +113,20 @@ fn revisions(world: &World) -> BTreeMap<&Name, u64> {
     for gateway in world.gateways.all() {
         sums.insert(&gateway.name, stable_hash(&[&serde_json::to_vec(&gateway.spec).unwrap_or_default()]));
     }
-    let mut pods: Vec<(IpAddr, &Gateway)> = world.gateways.remote_pods().collect();
+    let mut pods: Vec<(&IpAddr, &Arc<Class>)> = world.gateways.remote_pods().collect();
     for attached in world.workloads.endpoints().filter(|attached| attached.phase != Phase::Leaving) {
-        if let Some(gateway) = world.gateways.of_interface(&attached.endpoint.key) {
-            pods.extend(attached.endpoint.addresses.iter().map(|address| (*address, gateway)));
+        if let Some(class) = world.gateways.of_interface(&attached.endpoint.key) {
+            pods.extend(attached.endpoint.addresses.iter().map(|address| (address, class)));
         }
     }
-    for (pod, gateway) in pods {
+    for (pod, class) in pods {
         let hash = match pod {
             IpAddr::V4(pod) => stable_hash(&[&pod.octets()]),
             IpAddr::V6(pod) => stable_hash(&[&pod.octets()]),
         };
-        sums.entry(&gateway.name).and_modify(|sum| *sum = sum.wrapping_add(hash));
+        for (gateway, _) in class.gateways(world.gateways.all()) {
+            sums.entry(&gateway.name).and_modify(|sum| *sum = sum.wrapping_add(hash));
+        }
     }
     sums
 }
@@ -143,23 +149,23 @@ fn addresses_for(world: &World, node: NodeId) -> Option<[IpAddr; 2]> {
     None
 }
 
-/// Returns the egress addresses in this node's subnet for which it is a candidate. Only the active node may answer for them.
+/// Returns the egress addresses in this node's subnets for which it is a candidate. Only the active node may answer for them.
 pub fn gateway_addresses(world: &World) -> BTreeMap<Name, Vec<LinkAddress>> {
     let id = world.local.id();
     let mut all: BTreeMap<Name, Vec<LinkAddress>> = BTreeMap::new();
-    let is_relevant =
-        |gateway: &&Gateway| !gateway.spec.addresses.is_empty() && gateway.candidates.contains(&id);
+    let is_relevant = |gateway: &&Gateway| !gateway.floating.is_empty() && gateway.candidates.contains(&id);
     let mut gateways = world.gateways.all().iter().filter(is_relevant).peekable();
     if gateways.peek().is_none() {
         return all;
     }
-    let (Some(node), Some(uplink)) = (world.local.node(), world.local.uplink()) else { return all };
+    let Some(node) = world.local.node() else { return all };
     for gateway in gateways {
         let active = world.gateways.active(gateway).filter(|node| *node != id || world.gateways.is_loaded());
-        for address in gateway.spec.addresses.iter().copied() {
+        for address in gateway.floating.iter().copied() {
             let Some(own) = subnet_of(&node, address) else { continue };
+            let Some(link) = world.local.link_with(&[own]) else { continue };
             let ballot = ballot(world, address, active.as_slice());
-            let entry = LinkAddress { address, link: uplink.name.clone(), own, has_address: true, ballot };
+            let entry = LinkAddress { address, link, own, has_address: true, ballot };
             all.entry(gateway.name.clone()).or_default().push(entry);
         }
     }
@@ -201,11 +207,34 @@ fn vacancy(world: &World, gateway: &Gateway) -> String {
     )
 }
 
-/// Describes why one of the proposed objects cannot have its addresses.
-pub fn gateway_conflict(world: &World, proposed: &[EgressGateway]) -> Option<String> {
+/// Describes why one of the proposed objects cannot be stored, or why new `ranges` of pods or Services would stop a gateway.
+pub fn gateway_conflict(world: &World, proposed: &[EgressGateway], ranges: &[Cidr]) -> Option<String> {
+    let outdated =
+        world.peers.iter().filter(|peer| !peer.is_unmigrated() && peer.knows < EXCLUDED_DESTINATIONS);
+    let outdated = Names::of(outdated.map(|peer| &peer.name));
+    if let Some(object) =
+        proposed.iter().find(|it| !it.spec.excluded_destinations.is_empty() && outdated.count() > 0)
+    {
+        return Some(format!(
+            "EgressGateway {}: the previous release on {outdated} cannot read excludedDestinations; finish the upgrade first",
+            object.metadata.name
+        ));
+    }
     let is_replaced =
         |object: &&EgressGateway| proposed.iter().any(|new| new.metadata.name == object.metadata.name);
     let kept: Vec<&EgressGateway> = world.objects.all().filter(|object| !is_replaced(object)).collect();
+    let is_working =
+        |name: &Name| world.gateways.all().iter().any(|it| it.name == *name && it.fault.is_none());
+    for object in kept.iter().copied().filter(|it| is_working(&it.metadata.name)).chain(proposed) {
+        if let Some(range) =
+            ranges.iter().find(|range| object.spec.addresses.iter().any(|it| range.contains(*it)))
+        {
+            let name = &object.metadata.name;
+            return Some(format!(
+                "the range {range} contains an address of EgressGateway {name}; change one of them"
+            ));
+        }
+    }
     for (index, object) in proposed.iter().enumerate() {
         let others = kept.iter().copied().chain(proposed.iter().take(index));
         if let Some(conflict) = address_conflict(world, object, others)
@@ -215,6 +244,14 @@ pub fn gateway_conflict(world: &World, proposed: &[EgressGateway]) -> Option<Str
         }
     }
     None
+}
+
+/// Gives a proposed object the age of its stored version, or makes it the newest.
+pub fn set_gateway_age(world: &World, proposed: &mut EgressGateway) {
+    let stored = world.objects.all::<EgressGateway>().find(|it| it.metadata.name == proposed.metadata.name);
+    let newest = || Some(crate::services::definitions::time_of(u64::MAX));
+    proposed.metadata.annotations.created =
+        stored.map_or_else(newest, |it| it.metadata.annotations.created.clone());
 }
 
 /// Describes each address that one of the objects shares with a Service, by the object's name.
@@ -256,22 +293,28 @@ fn obeys(world: &World, node: NodeId) -> bool {
     world.peers.get(&node).is_some_and(|node| !node.is_unmigrated())
 }
 
-/// Returns the gateway that applies to each selected pod of the cluster.
-fn selected_pods(world: &World) -> BTreeMap<&PodName, &Gateway> {
+/// Returns the gateways that apply to each selected pod of the cluster.
+fn selected_pods(world: &World) -> BTreeMap<&PodName, Vec<&Gateway>> {
     let mut pods = BTreeMap::new();
-    if !world.gateways.is_active() {
+    let all = world.gateways.all();
+    if all.is_empty() {
         return pods;
     }
-    for endpoint in world.workloads.remote_endpoints(&world.networks, &world.ipam) {
-        if !obeys(world, endpoint.node) {
-            continue;
-        }
-        let gateway =
-            selection::of_remote(world, &endpoint).and_then(|index| world.gateways.all().get(index));
-        pods.extend(gateway.map(|gateway| (endpoint.pod, gateway)));
-    }
-    for endpoint in world.workloads.in_service() {
-        pods.extend(world.gateways.of_interface(&endpoint.key).map(|gateway| (&endpoint.pod, gateway)));
+    let remote =
+        world.workloads.remote_endpoints(&world.networks, &world.ipam).filter(|it| obeys(world, it.node));
+    let remote = remote.map(|endpoint| (endpoint.pod, selection::of_remote(world, &endpoint)));
+    let local = world.workloads.in_service().map(|it| (&it.pod, selection::of_local(world, it).collect()));
+    let mut by_indexes: BTreeMap<Vec<usize>, Vec<&Gateway>> = BTreeMap::new();
+    for (pod, indexes) in remote.chain(local).filter(|(_, indexes)| !indexes.is_empty()) {
+        let gateways = by_indexes.entry(indexes).or_insert_with_key(|indexes| {
+            let shares = Class::new(all, indexes).shares;
+            shares
+                .iter()
+                .filter(|share| !share.ranges.is_empty())
+                .filter_map(|it| all.get(it.gateway))
+                .collect()
+        });
+        pods.insert(pod, gateways.clone());
     }
     pods
 }
@@ -284,7 +327,7 @@ fn node(world: &World, id: NodeId) -> Option<Node> {
 fn possible_sources(world: &World, gateway: &Gateway) -> BTreeSet<IpAddr> {
     let mut sources = BTreeSet::from_iter(gateway.spec.addresses.iter().copied());
     for node in gateway.candidates.iter().filter_map(|id| node(world, *id)) {
-        sources.extend(Family::ALL.into_iter().filter_map(|family| gateway.source_on(&node, family)));
+        sources.extend(gateway.sources_on(&node).into_iter().map(|(_, source)| source));
     }
     sources
 }
@@ -300,7 +343,7 @@ pub fn report_gateways(world: &World) -> Vec<GatewayRow> {
             .and_then(|node| addresses::node_name(world, node))
             .map(ToString::to_string),
         sources: possible_sources(world, gateway).into_iter().collect(),
-        pods: pods.values().filter(|other| other.name == gateway.name).count() as u64,
+        pods: pods.values().filter(|all| all.iter().any(|other| other.name == gateway.name)).count() as u64,
     };
     world.gateways.all().iter().map(row).collect()
 }
@@ -312,8 +355,9 @@ pub fn source_changes(before: &World, after: &World) -> Vec<String> {
         let texts: BTreeMap<&Name, String> =
             world.gateways.all().iter().map(|it| (&it.name, describe(world, it))).collect();
         let pods = selected_pods(world).into_iter();
-        pods.filter_map(|(pod, gateway)| Some((pod, texts.get(&gateway.name)?.clone())))
-            .collect::<BTreeMap<_, _>>()
+        let text =
+            |all: Vec<&Gateway>| all.iter().filter_map(|it| texts.get(&it.name).cloned()).collect::<Vec<_>>();
+        pods.map(|(pod, gateways)| (pod, text(gateways).join(", otherwise "))).collect::<BTreeMap<_, _>>()
     });
     let mut changes: BTreeMap<[Option<&String>; 2], BTreeSet<&PodName>> = BTreeMap::new();
     for pod in old.keys().chain(new.keys()) {
@@ -326,7 +370,8 @@ pub fn source_changes(before: &World, after: &World) -> Vec<String> {
         format!("source of {}: {old} -> {new}", Names::first(20, pods.iter()))
     };
     let mut lines: Vec<String> = changes.into_iter().map(line).collect();
-    let used: BTreeSet<&Name> = selected_pods(after).into_values().map(|gateway| &gateway.name).collect();
+    let used: BTreeSet<&Name> =
+        selected_pods(after).into_values().flatten().map(|gateway| &gateway.name).collect();
     for Gateway { name, spec, .. } in after.gateways.all() {
         let is_unchanged = before.gateways.all().iter().any(|old| old.name == *name && old.spec == *spec);
         if !is_unchanged && !used.contains(name) {
@@ -343,7 +388,12 @@ fn describe(world: &World, gateway: &Gateway) -> String {
     let mut text =
         if gateway.fault.is_some() { "dropped".into() } else { Names::first(64, sources.iter()).to_string() };
     if !gateway.spec.destinations.is_empty() {
-        text += &format!(" to {}", Names::first(gateway.destinations.len(), gateway.destinations.iter()));
+        let ranges = Cidr::aggregate(gateway.spec.destinations.iter().copied());
+        text += &format!(" to {}", Names::first(ranges.len(), ranges.iter()));
+    }
+    let excluded = &gateway.spec.excluded_destinations;
+    if !excluded.is_empty() {
+        text += &format!(" except to {}", Names::first(excluded.len(), excluded.iter()));
     }
     format!("{text} (EgressGateway {})", gateway.name)
 }
@@ -361,32 +411,31 @@ pub(crate) fn departure(world: &World, client: IpAddr, server: IpAddr) -> Option
         return None;
     }
     let local = world.workloads.with_address(client);
-    let gateway = match local {
-        Some(endpoint) => world.gateways.of_interface(&endpoint.key)?,
-        None => gateway_of_remote(world, client)?,
+    let indexes = match local {
+        Some(endpoint) => {
+            world.gateways.of_interface(&endpoint.key)?.shares.iter().map(|it| it.gateway).collect()
+        }
+        None => gateways_of_remote(world, client)?,
     };
-    if !gateway.destinations.iter().any(|range| range.contains(server))
-        || addresses::is_node_address(world, server)
-    {
+    let mut gateways = indexes.into_iter().filter_map(|index| world.gateways.all().get(index));
+    let gateway = gateways.find(|gateway| gateway.destinations.iter().any(|range| range.contains(server)))?;
+    if addresses::is_node_address(world, server) {
         return None;
     }
-    Some(Departure {
-        gateway: &gateway.name,
-        outcome: outcome(world, gateway, Family::of(client), local.is_some()),
-    })
+    Some(Departure { gateway: &gateway.name, outcome: outcome(world, gateway, server, local.is_some()) })
 }
 
-fn gateway_of_remote(world: &World, address: IpAddr) -> Option<&Gateway> {
+fn gateways_of_remote(world: &World, address: IpAddr) -> Option<Vec<usize>> {
     let node = addresses::node_of(world, address).filter(|node| obeys(world, *node))?;
     let (key, _) = world.workloads.published_by(&node).find(|(_, it)| it.addresses.contains(&address))?;
     let endpoint = world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam)?;
-    world.gateways.all().get(selection::of_remote(world, &endpoint)?)
+    Some(selection::of_remote(world, &endpoint))
 }
 
 fn outcome(
     world: &World,
     gateway: &Gateway,
-    family: Family,
+    server: IpAddr,
     is_local: bool,
 ) -> Result<(NodeId, IpAddr), String> {
     if let Some(fault) = &gateway.fault {
@@ -394,13 +443,14 @@ fn outcome(
     }
     let active = world.gateways.active(gateway).and_then(|id| node(world, id));
     let active = active.ok_or_else(|| vacancy(world, gateway))?;
-    let source = gateway.source_on(&active, family).ok_or_else(|| format!("it has no {family} address"))?;
+    let family = Family::of(server);
+    let source = gateway.source_on(&active, server).ok_or_else(|| format!("it has no {family} address"))?;
     if is_local
         && let Some(obstacle) = world.gateways.steering().obstacles.get(&(gateway.name.clone(), family))
     {
         return Err(obstacle.clone());
     }
-    if active.id == world.local.id() && gateway.source(family).is_none() {
+    if active.id == world.local.id() && !gateway.has_source(source) {
         return Err(format!("another host may have the address {source}"));
     }
     Ok((active.id, source))

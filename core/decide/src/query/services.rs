@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tartan_api::container::NAMESPACE;
 use tartan_api::services::{ServiceEndpointRow, ServicePortRow, ServiceRow};
 use tartan_bgp::PeerReport;
-use tartan_model::{Family, ObjectName};
+use tartan_model::{Family, Names, ObjectName};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::service as stored;
 use tartan_services::{Conflict, Readiness, Service, ServiceProxy, targets};
@@ -139,10 +139,23 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
     if !has_services(world) || world.workloads.reports_own_pods() {
         return Ok(());
     }
+    let ranges = node::service_ranges(world);
     for (object, created) in objects.iter_mut().zip(now_ms..).filter(|(it, _)| !it.spec.selector.is_empty()) {
         let name = object.metadata.object_name();
         // A copy of another Service must not inherit its age.
         object.metadata.annotations.created = None;
+        let served = world.services.proxy().catalog().service(&name).map(|it| &it.spec.addresses);
+        for address in
+            object.spec.addresses.iter().filter(|it| served.is_none_or(|served| !served.contains(it)))
+        {
+            if !ranges.iter().any(|range| range.contains(*address)) {
+                return Err(format!(
+                    "Service {name}: clusterIP {address} is outside the Service ranges ({}); omit it, or add its range to \
+                     spec.serviceRanges of the ClusterNetwork",
+                    Names::of(&ranges)
+                ));
+            }
+        }
         if let Some(PolicyObject::Service(old)) =
             world.policy.object(PolicyObjectKind::Service, &name).map(Arc::as_ref)
         {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_model::{Family, Node, NodeId};
+use tartan_model::{Cidr, Family, InterfaceAddress, NodeId};
 use tartan_objects::object::PolicyObjectKind;
 use tartan_policy::analysis::{Party, Survey};
 
@@ -45,11 +45,22 @@ fn all_parties(world: &World) -> Vec<Party> {
     let pods = own.chain(others).map(|(pod, addresses)| (pod.to_string(), None, addresses));
     let names: BTreeMap<NodeId, String> =
         world.peers.with_local(&world.local).map(|node| (node.id, node.name.to_string())).collect();
+    let samples = sample_blocks(world);
+    let mut second_sources = BTreeSet::new();
     let nodes = world.peers.with_local(&world.local).map(|node| {
         let name = node.name.to_string();
         let mut own = host_links::addresses_of_node(world.policy_inputs(), &node);
         // A party's last address is its source towards pods. Without an overlay, that is the uplink's address.
-        own.extend(Family::ALL.into_iter().filter_map(|family| source_to_pods(world, &node, family)));
+        for family in Family::ALL {
+            let blocks =
+                samples.iter().filter(|(owner, block)| *owner != node.id && block.family() == family);
+            let sources: Vec<IpAddr> =
+                blocks.filter_map(|(_, it)| addresses::pod_source(world, &node, it.first())).collect();
+            own.extend(sources.first());
+            second_sources.extend(
+                sources.iter().filter(|it| Some(*it) != sources.first()).map(|it| (*it, name.clone())),
+            );
+        }
         (format!("node:{name}"), Some(name), own)
     });
     let mut parties: BTreeMap<String, Party> = BTreeMap::new();
@@ -61,21 +72,44 @@ fn all_parties(world: &World) -> Vec<Party> {
         parties.values().flat_map(|party| party.addresses.iter().copied()).collect();
     let others = world.policy.hosts().addresses().chain(world.policy.rulebook().sample_addresses());
     let others = others.filter(|address| known.insert(*address));
-    let links = addresses::unpublished_addresses(world);
+    let links = addresses::further_addresses(world);
     let others = others.map(|address| {
         let node = links.get(&address).and_then(|node| names.get(node)).cloned();
         Party { name: address.to_string(), addresses: vec![address], node }
     });
-    let others: Vec<Party> = others.collect();
+    let mut others: Vec<Party> = others.collect();
+    // A node that reaches some pods directly and others through a tunnel is a further client with its second address.
+    for (address, node) in second_sources {
+        others.push(Party {
+            name: format!("node:{node} ({address})"),
+            addresses: vec![address],
+            node: Some(node),
+        });
+    }
     parties.into_values().chain(others).collect()
 }
 
-/// Returns the address with which a node connects to the pods of the first other node that has a block.
-fn source_to_pods(world: &World, node: &Node, family: Family) -> Option<IpAddr> {
-    let others = world.peers.iter().map(|peer| peer.id).chain([world.local.id()]).filter(|id| *id != node.id);
-    let (_, block) =
-        others.flat_map(|id| world.ipam.owned_by(&id)).find(|(_, block)| block.family() == family)?;
-    addresses::pod_source(world, node, block.first())
+/// Returns one block in each family of a few nodes in each subnet, with its owner. Subnets decide which path a node takes.
+fn sample_blocks(world: &World) -> Vec<(NodeId, Cidr)> {
+    const MAX_SAMPLES: usize = 32;
+    let mut samples = Vec::new();
+    let mut counts: BTreeMap<(Option<Cidr>, Family), usize> = BTreeMap::new();
+    for node in world.peers.iter().chain(&world.local.node()) {
+        let subnet = node.addresses.first().map(InterfaceAddress::network);
+        for family in Family::ALL {
+            let count = counts.entry((subnet, family)).or_default();
+            // With two, every node has a neighbor among the samples.
+            if *count < 2
+                && samples.len() < MAX_SAMPLES
+                && let Some((_, block)) =
+                    world.ipam.owned_by(&node.id).iter().find(|(_, it)| it.family() == family)
+            {
+                *count += 1;
+                samples.push((node.id, *block));
+            }
+        }
+    }
+    samples
 }
 
 /// Returns a copy of the World in which staged policies are enforced, or `None` if they would change nothing.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_dataplane::policy::{Direction, FailsafeRule};
-use tartan_model::{Family, NodeId};
+use tartan_model::{Cidr, NodeId};
 use tartan_objects::network::Network;
 use tartan_policy::analysis::EvaluatedEnds;
 use tartan_policy::explain::Flow;
@@ -128,8 +128,8 @@ pub(crate) struct TopologySnapshot {
     nodes: BTreeMap<IpAddr, NodeId>,
     failsafe_rules: BTreeMap<NodeId, Vec<FailsafeRule>>,
     probe_addresses: BTreeSet<IpAddr>,
-    /// Each node's underlay address by family, which masqueraded connections use as their source.
-    underlay: BTreeMap<(NodeId, Family), IpAddr>,
+    /// The sources of each node's masqueraded connections. See [`tartan_model::Node::sources`].
+    underlay: BTreeMap<NodeId, Vec<(Cidr, IpAddr)>>,
     pub(crate) egress: EgressRules,
     has_forwarding_policies: bool,
 }
@@ -163,8 +163,8 @@ impl Topology for TopologySnapshot {
     }
 
     fn masquerade_address(&self, node: NodeId, client: IpAddr, server: IpAddr) -> Option<IpAddr> {
-        let own = self.underlay.get(&(node, Family::of(client))).copied();
-        own.filter(|_| self.egress.is_masqueraded(client, server))
+        let (_, own) = self.underlay.get(&node)?.iter().find(|(range, _)| range.contains(server))?;
+        self.egress.is_masqueraded(client, server).then_some(*own)
     }
 }
 
@@ -204,7 +204,7 @@ impl Topology for World {
         let rules = egress::egress_rules(self).filter(|rules| rules.is_masqueraded(client, server));
         let node =
             self.peers.with_local(&self.local).find(|other| other.id == node).filter(|_| rules.is_some())?;
-        node.address(Family::of(client))
+        node.source_to(server)
     }
 }
 
@@ -220,15 +220,14 @@ pub(crate) fn snapshot(world: &World) -> TopologySnapshot {
         let has_policy_to_node = world.networks.get(network).is_some_and(Network::has_policy_to_node);
         addresses.into_iter().map(move |address| (address, (node, has_policy_to_node)))
     });
-    let mut nodes = addresses::unpublished_addresses(world);
+    let mut nodes = addresses::further_addresses(world);
     nodes.extend(world.ipam.node_addresses());
     let (mut failsafe_rules, mut underlay) = (BTreeMap::new(), BTreeMap::new());
     let ports =
         (!world.policy.hosts().all().is_empty()).then(|| failsafe::cluster_ports(world.policy_inputs()));
     for node in world.peers.with_local(&world.local) {
         nodes.extend(node.all_addresses().map(|address| (address, node.id)));
-        let own = |family| Some(((node.id, family), node.address(family)?));
-        underlay.extend(Family::ALL.into_iter().filter_map(own));
+        underlay.insert(node.id, node.sources());
         if let Some(ports) = &ports {
             failsafe_rules.insert(
                 node.id,

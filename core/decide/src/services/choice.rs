@@ -1,9 +1,11 @@
 //! Decides the scopes of Services.
 
+use std::collections::BTreeSet;
+
 use tartan_dataplane::reserved::metric;
 use tartan_dataplane::services::{Addresses, Balancer};
 use tartan_dataplane::{Route, Row};
-use tartan_model::{Attachment, Cidr, IfName, ObjectName};
+use tartan_model::{Attachment, Cidr, IfName, Names, ObjectName};
 
 use super::reach::on_link;
 use crate::lower::GATEWAY_IPV4;
@@ -15,7 +17,7 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
         service: service.clone(),
         reason: reason.clone(),
     };
-    let conditions: Vec<Condition> = services.derived.problems.iter().map(unserved).collect();
+    let mut conditions: Vec<Condition> = services.derived.problems.iter().map(unserved).collect();
     if services.table.is_none() {
         return Decision { conditions, ..Decision::default() };
     }
@@ -29,6 +31,16 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
             .extend(endpoint.addresses.iter().filter(|it| it.is_ipv4()).map(|it| (*it, GATEWAY_IPV4)));
     }
     let mut rows = Addresses { local_pods, hairpin_sources, ..services.shared.addresses.clone() }.rows();
+    let replies = &services.shared.replies;
+    rows.extend(replies.rows.iter().cloned());
+    if !replies.surplus.is_empty() {
+        let reason = format!(
+            "replies to clients behind the routers of {} follow the usual routes, because at most {} interfaces get their own",
+            Names::of(replies.surplus.iter().collect::<BTreeSet<_>>()),
+            replies.links.len()
+        );
+        conditions.push(Condition::ServiceNotServed { service: "of type LoadBalancer".into(), reason });
+    }
     rows.extend(services.shared.routes.iter().cloned().map(Row::Route));
     Decision { choice: Some(Choice::Services(rows)), conditions, ..Decision::default() }
 }
@@ -41,6 +53,7 @@ pub(crate) fn decide_service(world: &World, name: &ObjectName) -> Decision {
     let (mut balancers, conflicts) = proxy.balancers(name);
     let mut routes = Vec::new();
     for address in service.load_balancer_addresses().filter(|it| proxy.may_announce(service, *it)) {
+        routes.extend(world.services.shared.replies.row(world, address));
         let link = on_link(world, address);
         let is_here = |balancer: &Balancer| balancer.frontend.host.address() == Some(address);
         let infrastructure = &proxy.settings().infrastructure;
@@ -69,6 +82,13 @@ pub(crate) fn decide_service(world: &World, name: &ObjectName) -> Decision {
     }
     let rows = balancers.iter().flat_map(Balancer::rows).chain(routes).collect();
     let unserved = |reason| Condition::ServiceNotServed { service: name.to_string(), reason };
-    let conditions = conflicts.iter().map(ToString::to_string).map(unserved).collect();
+    let mut conditions: Vec<Condition> = conflicts.iter().map(ToString::to_string).map(unserved).collect();
+    for address in
+        service.load_balancer_addresses().filter(|it| proxy.settings().infrastructure.nodes.contains(it))
+    {
+        conditions.push(unserved(format!(
+            "a node has the address {address}, so Tartan does not announce it; to get another, create the Service again"
+        )));
+    }
     Decision { choice: Some(Choice::Services(rows)), conditions, ..Decision::default() }
 }

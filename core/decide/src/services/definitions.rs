@@ -150,6 +150,7 @@ fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -
     let nodes: Vec<Node> =
         if all.is_empty() { Vec::new() } else { world.peers.with_local(&world.local).collect() };
     let of_nodes = || nodes.iter().flat_map(Node::all_addresses);
+    let further = nodes.iter().flat_map(|node| node.interfaces.addresses());
     for service in &mut all {
         let is_of_node = |text: &mut String| {
             text.parse().is_ok_and(|address: std::net::IpAddr| of_nodes().any(|it| it == address))
@@ -161,8 +162,12 @@ fn define(world: &World, members: &[Member<'_>], proposed: &[stored::Service]) -
             derived.problems.push((service.name.to_string(), problem));
         }
     }
-    let occupied =
-        world.networks.iter().flat_map(Network::ranges).chain(of_nodes().map(Cidr::host)).collect();
+    let occupied = world
+        .networks
+        .iter()
+        .flat_map(Network::ranges)
+        .chain(of_nodes().chain(further).map(Cidr::host))
+        .collect();
     let space = Space { ranges: service_ranges(world), occupied, families: families(world) };
     for (name, problem) in assign(&space, &mut all) {
         derived.problems.push((name.to_string(), problem.to_string()));

@@ -1,17 +1,19 @@
 //! Collects the properties of this node and of the cluster that all Services depend on.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use tartan_dataplane::Route;
 use tartan_dataplane::reserved::metric;
 use tartan_dataplane::services::Addresses;
-use tartan_model::{Cidr, Encryption, Family, IfName, InterfaceAddress, Node, Protocol};
+use tartan_model::{Cidr, Encryption, Family, IfName, Interface, InterfaceAddress, Node, Protocol};
 use tartan_objects::calico::IpPool;
+use tartan_objects::egress::EgressGateway;
 use tartan_objects::network::Network;
 use tartan_services::{Infrastructure, NodeSettings};
 
+use super::replies::ReplyRouting;
 use crate::lower::AGENT_PORTS;
-use crate::networks::egress::{egress_rules, without};
+use crate::networks::egress::egress_rules;
 use crate::policy::failsafe::cluster_ports;
 use crate::{Choice, Scope, World, bgp};
 
@@ -26,6 +28,7 @@ const DEFAULT_RANGES: [&str; 4] =
 pub(super) struct Shared {
     pub(super) addresses: Addresses,
     pub(super) routes: Vec<Route>,
+    pub(super) replies: ReplyRouting,
 }
 
 impl Shared {
@@ -56,27 +59,31 @@ pub(crate) fn settings(world: &World) -> NodeSettings {
 
 /// Returns the known addresses that Services must not take.
 pub fn infrastructure(world: &World) -> Infrastructure {
-    let host = &world.services.host;
+    let host = world.local.host();
     let pools: Vec<Cidr> =
         world.objects.all::<IpPool>().filter_map(|it| it.spec.load_balancer_range()).collect();
     let mut found = Infrastructure {
         store: world.local.store_servers().clone(),
         routers: host.gateways.iter().copied().chain(bgp::bgp_routers(world)).collect(),
+        egress: world.objects.all::<EgressGateway>().flat_map(|it| &it.spec.addresses).copied().collect(),
         ..Infrastructure::default()
     };
     let own = world.local.node();
     let nodes = || world.peers.iter().chain(&own);
-    let public = nodes().flat_map(|node| &node.public_addresses).copied().map(InterfaceAddress::host);
-    for address in
-        nodes().flat_map(|node| &node.addresses).chain(host.links.values().flatten()).copied().chain(public)
-    {
-        found.routers.remove(&address.address());
+    let guests = host.guests.iter().flat_map(|link| &link.addresses);
+    for address in nodes().flat_map(Node::subnets).chain(guests.clone()) {
         if address.network().size() > 2 {
             found.subnets.insert(address.network());
         }
-        if pools.iter().any(|pool| pool.contains(address.address())) {
-            found.nodes.insert(address.address());
+    }
+    for address in nodes().flat_map(Node::host_addresses).chain(guests.map(InterfaceAddress::address)) {
+        if pools.iter().any(|pool| pool.contains(address)) {
+            found.nodes.insert(address);
         }
+    }
+    // A floating address stays a router's, whichever node has it.
+    for address in nodes().flat_map(Node::all_addresses) {
+        found.routers.remove(&address);
     }
     found
 }
@@ -110,7 +117,12 @@ pub(super) fn families(world: &World) -> Vec<Family> {
 pub(super) fn shared(world: &World) -> Shared {
     let pod_ranges = egress_rules(world).unwrap_or_default().pods;
     // A range that overlaps this node's subnets must not cut the node off from its neighbors.
-    let subnets = world.local.uplink_addresses().map(InterfaceAddress::network);
+    let links = world.local.interfaces().links.iter().filter(|link| link.is_ethernet);
+    let subnets = world
+        .local
+        .uplink_addresses()
+        .chain(links.flat_map(Interface::subnets))
+        .map(InterfaceAddress::network);
     let mut in_use: Vec<Cidr> = subnets.chain(pod_ranges.iter().copied()).collect();
     let NodeSettings { infrastructure, service_ranges: ranges, .. } = world.services.proxy.settings();
     for server in &infrastructure.store {
@@ -129,9 +141,10 @@ pub(super) fn shared(world: &World) -> Shared {
         service_ranges(world)
     } else {
         let services = world.services.proxy.catalog().services();
-        services.flat_map(|it| &it.spec.addresses).copied().map(Cidr::host).collect()
+        let is_in_range = |address: &IpAddr| ranges.iter().any(|range| range.contains(*address));
+        services.flat_map(|it| &it.spec.addresses).copied().filter(is_in_range).map(Cidr::host).collect()
     };
-    let service_ranges = Cidr::aggregate(claimed.into_iter().flat_map(|range| without(range, &in_use)));
+    let service_ranges = Cidr::aggregate(claimed.into_iter().flat_map(|range| range.without(&in_use)));
 
     // Such a node would drop a pod's unencrypted packets to another node's node port.
     let is_unmasqueraded = |network: &Network| network.ranges().any(|pool| !network.masquerades(&pool));
@@ -142,6 +155,7 @@ pub(super) fn shared(world: &World) -> Shared {
         remote_nodes.extend(world.peers.iter().flat_map(Node::all_addresses));
     }
     Shared {
+        replies: ReplyRouting::new(world, &pod_ranges),
         routes: service_ranges.iter().filter_map(|range| route(world, *range)).collect(),
         addresses: Addresses {
             pod_ranges,
@@ -162,7 +176,7 @@ fn node_port_ranges(world: &World) -> Vec<Cidr> {
     if world.workloads.reports_own_pods() {
         excluded.extend(Cidr::containing(Ipv4Addr::LOCALHOST.into(), 8));
     }
-    Family::ALL.into_iter().flat_map(|family| without(Cidr::everything(family), &excluded)).collect()
+    Family::ALL.into_iter().flat_map(|family| Cidr::everything(family).without(&excluded)).collect()
 }
 
 /// Returns the route without which a node that has no default route cannot start a connection to a Service.

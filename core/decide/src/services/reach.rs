@@ -32,23 +32,33 @@ pub(crate) fn ipv4_links(world: &World) -> impl Iterator<Item = &IfName> {
         .filter_map(|pool| Some(link_for(world, &pool, pool.range)?.0))
 }
 
-fn link_for<'a>(world: &'a World, pool: &LoadBalancerPool, addresses: Cidr) -> Option<(&'a IfName, IpAddr)> {
+pub(super) fn link_for<'a>(
+    world: &'a World,
+    pool: &LoadBalancerPool,
+    addresses: Cidr,
+) -> Option<(&'a IfName, IpAddr)> {
     if !has_services(world) {
         return None;
     }
     let uplink = world.local.uplink()?;
     let mut links = vec![(&uplink.name, &uplink.addresses)];
-    links.extend(&world.services.host.links);
+    links.extend(world.local.host().ethernet().map(|link| (&link.name, &link.addresses)));
     links.retain(|(name, _)| pool.interfaces.as_ref().is_none_or(|names| names.contains(name)));
     for (name, own) in &links {
-        if let Some(own) = own.iter().find(|own| own.network().overlaps(&addresses)) {
+        if let Some(own) =
+            own.iter().find(|own| own.network().size() > 1 && own.network().overlaps(&addresses))
+        {
             return Some((name, own.address()));
         }
     }
     // A link that the pool names needs no address in the subnet.
     let (name, own) =
         pool.interfaces.iter().flatten().find_map(|name| links.iter().find(|(it, _)| *it == name))?;
-    let own = own.iter().chain(&uplink.addresses).find(|own| own.family() == addresses.family())?;
+    let own = own
+        .iter()
+        .filter(|own| own.network().size() > 1)
+        .chain(&uplink.addresses)
+        .find(|own| own.family() == addresses.family())?;
     Some((name, own.address()))
 }
 

@@ -30,7 +30,6 @@ fn world() -> World {
         mtu: Mtu::try_from(1500).unwrap(),
         addresses: vec!["172.30.0.1/16".parse().unwrap()],
         public_addresses: Vec::new(),
-        accepts_routers: false,
         by_default_route: true,
         is_strict: false,
         preferred: None,

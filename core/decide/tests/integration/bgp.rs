@@ -15,6 +15,7 @@ fn node(number: u8) -> Node {
         id: NodeId::from_bytes([number; 16]),
         name: format!("n{number}").parse().unwrap(),
         addresses: vec![format!("172.30.0.{number}/16").parse().unwrap()],
+        interfaces: tartan_model::Interfaces::default(),
         public_addresses: Vec::new(),
         nat: Vec::new(),
         mtu: 1500.try_into().unwrap(),
@@ -48,7 +49,6 @@ fn world_of(preset: &str, number: u8, objects: &[String]) -> World {
         mtu: own.mtu,
         addresses: own.addresses,
         public_addresses: Vec::new(),
-        accepts_routers: false,
         by_default_route: true,
         is_strict: false,
         preferred: None,
@@ -290,6 +290,41 @@ fn service_ranges_are_announced_but_not_imported() {
         query::bgp_prefixes(&world(2, &objects)),
         BTreeMap::from([(pods, tag(1)), (services, vec![])])
     );
+}
+
+#[test]
+fn a_load_balancer_without_endpoints_is_not_announced() {
+    for (range, external, pod) in
+        [("198.51.100.0/24", "198.51.100.7", "10.244.1.2"), ("2001:db8::/120", "2001:db8::7", "fd00::2")]
+    {
+        let pool = object("IPPool", "lb", &format!("cidr: '{range}', allowedUses: [LoadBalancer]"));
+        let mut world = world(1, &[pool]);
+        let metadata = serde_json::json!({"name": "web", "namespace": "shop"});
+        let status = serde_json::json!({"loadBalancer": {"ingress": [{"ip": external}]}});
+        let service =
+            serde_json::json!({"metadata": metadata, "spec": {"type": "LoadBalancer"}, "status": status});
+        let service = Some(std::sync::Arc::new(serde_json::from_value(service).unwrap()));
+        world.apply(Update::ReportsOwnPods).unwrap();
+        world
+            .apply(Update::Services(tartan_decide::ServiceUpdate::Service(
+                "shop/web".parse().unwrap(),
+                service,
+            )))
+            .unwrap();
+        for is_ready in [false, true, false] {
+            let endpoints = serde_json::json!([{"addresses": [pod], "nodeName": "n2", "conditions": {"ready": is_ready}}]);
+            let kind = if address(pod).is_ipv4() { "IPv4" } else { "IPv6" };
+            let slice =
+                serde_json::json!({"metadata": metadata, "addressType": kind, "endpoints": endpoints});
+            let slice = Some(std::sync::Arc::new(serde_json::from_value(slice).unwrap()));
+            world
+                .apply(Update::Services(tartan_decide::ServiceUpdate::Slice("shop/web".into(), slice)))
+                .unwrap();
+            world.finish_batch();
+            let announced = query::bgp_prefixes(&world);
+            assert_eq!(announced.contains_key(&Cidr::host(address(external))), is_ready, "{external}");
+        }
+    }
 }
 
 /// Returns the code, count and message of each BGP warning on a node, when all four nodes own a block. `has_routes` is

@@ -34,7 +34,6 @@ fn world() -> World {
         mtu: Mtu::ETHERNET,
         addresses: vec!["172.30.0.1/16".parse().unwrap()],
         public_addresses: Vec::new(),
-        accepts_routers: false,
         by_default_route: true,
         is_strict: false,
         preferred: None,

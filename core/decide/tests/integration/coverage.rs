@@ -25,14 +25,14 @@ macro_rules! classify {
 classify! {
     generated:
         MarksAddresses, InSync, GossipsAt, StoreServers, StoreIsOpen, ServiceRanges, ClusterResolvers, UnmigratedNode,
-        CalicoBlock, Resolvers, OwnLabels, Uplink, Nat, RouterLinks, Sleeve, WireGuard, Unreachable, PodCidrs,
+        CalicoBlock, Resolvers, OwnLabels, Uplink, Nat, RouterLinks, Host, Sleeve, WireGuard, Unreachable, PodCidrs,
         Node, PathState, PeerEncryption, Network, Object, Policy, PolicyObject,
         ServiceBackends, Authorizer, ReportsOwnPods, ServesNames, Namespace, Pod, ServiceAccount, RunningPod,
         Endpoint, Endpoints, Block, ClaimLost, Returning, Returned, NotReturned, RestoredBlock, LeftCluster,
         CooldownEnded, Waiting, Reserving, StoresLoans, LendsAddresses, Lend, LoanEnded, Borrowed, Attach,
         Added, Described, Unhealthy, Role, HostPorts, MovedIntoContainer, Detach, InterfaceDown;
     services:
-        Settings, Service, Slice, Listed, BusyPorts, SilentPeers, Draining, Loaded, OtherProxy, HostLinks, Uncontested;
+        Settings, Service, Slice, Listed, BusyPorts, SilentPeers, Draining, Loaded, OtherProxy, Uncontested;
     exempt:
         // Only a starting agent applies these. `restart_from_journal_gives_same_decisions` derives them from records.
         LastUplink, Bridge, Epoch, RestoredRelease, RestoredEndpoint,

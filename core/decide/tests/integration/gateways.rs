@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use tartan_decide::{Decision, GatewayUpdate, Update, query};
-use tartan_model::{Family, KNOWN_KINDS, Node, PreviousDaemon};
-use tartan_objects::object::{ObjectKey, ObjectKind, parse};
+use tartan_decide::{Decision, GatewayUpdate, Scope, Update, query};
+use tartan_model::{Family, KNOWN_KINDS, Node, OLDEST_PEER, PreviousDaemon};
+use tartan_objects::egress::EgressGateway;
+use tartan_objects::object::{Object, ObjectKey, ObjectKind, parse};
 
 use crate::generators::{
     block, endpoint_updates, id, key, name, node, published_endpoint, sample_network, update_sequence,
@@ -14,8 +15,9 @@ use crate::generators::{
 };
 
 const NAMES: [&str; 2] = ["a", "b"];
-const SPECS: [&str; 4] = [
+const SPECS: [&str; 5] = [
     "",
+    "excludedDestinations: [198.51.100.0/25]",
     "selector: app == 'a1', destinations: [198.51.100.0/24]",
     "namespaceSelector: app == 'a0', addresses: [172.30.200.1, 'fd00:30::200:1']",
     "nodeSelector: kubernetes.io/hostname != 'n1', addresses: [203.0.113.7]",
@@ -44,6 +46,7 @@ fn gateway_updates() -> impl Strategy<Value = Update> {
         elected,
         any::<bool>().prop_map(|is_loaded| Update::Gateways(GatewayUpdate::Loaded(is_loaded))),
         (2u8..5).prop_map(|n| Update::Node(id(n), Some(Node { knows: KNOWN_KINDS, ..node(n, &[4, 6]) }))),
+        (0usize..3).prop_map(|count| Update::Gateways(GatewayUpdate::Swept(count))),
         blocks,
         endpoint_updates(),
     ]
@@ -105,5 +108,54 @@ fn pods_of_nodes_that_have_not_migrated_do_not_count_as_using_a_gateway() {
         }
         world.finish_batch();
         assert_eq!(query::report_gateways(&world)[0].pods, expected);
+    }
+}
+
+fn world_with(updates: impl IntoIterator<Item = Update>) -> tartan_decide::World {
+    let mut world = world();
+    let network = Update::Network(name(0), Some(sample_network(0, 0, "preset: canal")));
+    for update in
+        [Update::Uplink(Ok(uplink(&[4, 6], 1500))), network, Update::InSync].into_iter().chain(updates)
+    {
+        world.apply(update).unwrap();
+    }
+    world.finish_batch();
+    world
+}
+
+fn gateway_of(update: &Update) -> EgressGateway {
+    let Update::Object(_, Some(object)) = update else { panic!() };
+    let Object::EgressGateway(gateway) = object.as_ref() else { panic!() };
+    gateway.clone()
+}
+
+#[test]
+fn excluded_destinations_are_refused_while_the_previous_release_runs() {
+    let proposed = [gateway_of(&object("a", Some("excludedDestinations: [10.0.0.0/8]")))];
+    for (knows, is_refused) in [(OLDEST_PEER, true), (KNOWN_KINDS, false)] {
+        let world = world_with([Update::Node(id(2), Some(Node { knows, ..node(2, &[4]) }))]);
+        assert_eq!(query::gateway_conflict(&world, &proposed, &[]).is_some(), is_refused);
+    }
+}
+
+#[test]
+fn the_older_gateway_keeps_an_address() {
+    for address in ["172.30.200.1", "fd00:30::200:1"] {
+        let spec = format!("addresses: ['{address}']");
+        let before = world_with([object("b", Some(&spec))]);
+        let mut newer = gateway_of(&object("a", Some(&spec)));
+        query::set_gateway_age(&before, &mut newer);
+        let after = world_with([
+            object("b", Some(&spec)),
+            Update::from_object(Object::EgressGateway(newer)).unwrap(),
+        ]);
+        let conditions = after.decide(&Scope::Gateways).conditions;
+        let text = conditions.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n");
+        assert!(
+            text.contains("belongs to EgressGateway b") && !text.contains("belongs to EgressGateway a"),
+            "{text}"
+        );
+        let range = [tartan_model::Cidr::host(address.parse().unwrap())];
+        assert!(query::gateway_conflict(&before, &[], &range).is_some(), "a new pool of pods would stop it");
     }
 }

@@ -102,7 +102,6 @@ fn shop(network_spec: &str) -> World {
         mtu: 1500.try_into().unwrap(),
         addresses: vec!["172.30.0.1/16".parse().unwrap()],
         public_addresses: vec!["203.0.113.1".parse().unwrap()],
-        accepts_routers: false,
         by_default_route: true,
         is_strict: false,
         preferred: None,

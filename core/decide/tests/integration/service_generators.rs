@@ -151,9 +151,12 @@ fn setting_updates() -> impl Strategy<Value = Update> {
             external_ip_ranges: ranges("198.51.100.0/24"),
             arp_rate_limit: None,
         };
-        let mut host = tartan_model::HostLinks::default();
+        let mut host = tartan_model::HostNetwork::default();
         if is_set {
-            host.links.insert("eth1".parse().unwrap(), vec!["172.30.9.2/24".parse().unwrap()]);
+            let addresses = ["172.30.9.2/24", "172.30.200.1/32"].map(|address| address.parse().unwrap());
+            host.links.push(tartan_model::Interface::new("eth1".parse().unwrap(), true, addresses.into()));
+            host.routers
+                .insert(("eth1".parse().unwrap(), tartan_model::Family::Ipv4), [172, 30, 9, 254].into());
             host.gateways.insert([192, 0, 2, 9].into());
         }
         let uncontested = (0..10).filter(|_| is_set).map(|last| [172, 30, 9, last].into()).collect();
@@ -161,7 +164,7 @@ fn setting_updates() -> impl Strategy<Value = Update> {
         prop::sample::select(vec![
             Update::ServiceRanges(ranges("10.96.0.0/16").unwrap_or_default()),
             Update::Services(ServiceUpdate::Settings(settings)),
-            Update::Services(ServiceUpdate::HostLinks(host)),
+            Update::Host(host),
             Update::Services(ServiceUpdate::Uncontested(uncontested)),
             Update::Services(ServiceUpdate::OtherProxy(is_set)),
             Update::Services(ServiceUpdate::Draining(is_set)),

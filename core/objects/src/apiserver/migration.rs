@@ -4,7 +4,7 @@ use tartan_model::Family;
 
 /// The label that holds a Node's [`Phase`].
 pub const PHASE_LABEL: &str = "tartan.dev/agent";
-/// The annotation of a Node whose Calico runs BIRD. Calico's own annotations do not show that for a node with a VXLAN pool.
+/// The annotation that says whether a Node's Calico runs BIRD. Calico's own annotations do not show that.
 pub const CALICO_SPEAKS_BGP: &str = "tartan.dev/calico-bgp";
 /// The prefix of flannel's annotations.
 pub const FLANNEL_PREFIX: &str = "flannel.alpha.coreos.com/";

@@ -121,6 +121,7 @@ mod tests {
                 id: NodeId::from_bytes([1; 16]),
                 name: "n1".parse().unwrap(),
                 addresses: Vec::new(),
+                interfaces: tartan_model::Interfaces::default(),
                 public_addresses: Vec::new(),
                 nat: Vec::new(),
                 mtu: Mtu::ETHERNET,

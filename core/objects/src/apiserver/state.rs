@@ -17,6 +17,8 @@ const HEALTH: &str = "tartan.dev/health";
 const LOANS: &str = "tartan.dev/address-loans";
 /// The annotation with the node's WireGuard device, as JSON.
 const WIREGUARD: &str = "tartan.dev/wireguard";
+/// The annotation with the node's interfaces, as JSON.
+const INTERFACES: &str = "tartan.dev/interfaces";
 
 /// The object in which a node publishes information about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +62,9 @@ impl NodeState {
         metadata.annotations.extend(loans.map(|loans| (LOANS.to_owned(), loans)));
         let wireguard = spec.node.wireguard.take().and_then(|end| serde_json::to_string(&end).ok());
         metadata.annotations.extend(wireguard.map(|end| (WIREGUARD.to_owned(), end)));
+        let interfaces = Some(std::mem::take(&mut spec.node.interfaces)).filter(|it| !it.is_empty());
+        let interfaces = interfaces.and_then(|it| serde_json::to_string(&it).ok());
+        metadata.annotations.extend(interfaces.map(|it| (INTERFACES.to_owned(), it)));
         NodeState {
             api_version: ApiVersion::V1alpha1,
             kind: NodeStateKind::NodeState,
@@ -77,6 +82,9 @@ impl NodeState {
         let wireguard = annotation(WIREGUARD).and_then(|text| serde_json::from_str(text).ok());
         Node {
             health: health.map(HealthSummary::truncated).map(Box::new),
+            interfaces: annotation(INTERFACES)
+                .and_then(|text| serde_json::from_str(text).ok())
+                .unwrap_or_default(),
             loans,
             wireguard,
             ..self.spec.node.clone()

@@ -10,7 +10,7 @@ use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::RouteMessage;
 use tartan_bpf::Subject;
 use tartan_dataplane::nftables::Value;
-use tartan_dataplane::{LinkKind, RoutingRule, Row, Step, egress, services};
+use tartan_dataplane::{LinkKind, RoutingRule, Row, Step, egress, replies, services};
 use tartan_model::{Cidr, IfName, Mac};
 
 use super::neighbors::Neighbors;
@@ -64,6 +64,7 @@ impl Affected {
         self.add(match row {
             // The rules for Services see only the first packet of a connection.
             Row::Element(element) if element.table == services::TABLE => Some(Vec::new()),
+            Row::Element(element) if element.table == replies::TABLE => Some(Vec::new()),
             // Each of these elements concerns only the pod or the host whose address comes first.
             Row::Element(element) if element.table == egress::TABLE => {
                 element.values.first().and_then(address).map(|first| vec![Subject::Address(first)])
@@ -119,7 +120,7 @@ fn of_message(message: &Message<'_>, links: &Links) -> Option<Vec<Subject>> {
             Parsed::NewNeighbour(entry) | Parsed::DelNeighbour(entry) => of_fdb_entry(&entry),
             Parsed::NewRule(rule) | Parsed::DelRule(rule) => match routing_rules::decode(&rule)? {
                 RoutingRule::Lookup { source, .. } => Some(vec![Subject::Address(source)]),
-                RoutingRule::SkipUnmarked(_) | RoutingRule::End(_) => None,
+                RoutingRule::SkipUnmarked(..) | RoutingRule::End(..) | RoutingRule::Reply { .. } => None,
             },
             _ => None,
         },

@@ -240,6 +240,7 @@ pub(super) fn encode_chain(table: TableId, chain: &Chain) -> Attributes {
     let kind = match base.kind {
         BaseKind::Filter => "filter",
         BaseKind::Nat => "nat",
+        BaseKind::Route => "route",
     };
     attributes
         .nested(NFTA_CHAIN_HOOK, hook)

@@ -237,7 +237,6 @@ fn external_sysctl_changes_are_reported() {
         SysctlKey::LinkForward(link),
         SysctlKey::Ipv4Forward,
         SysctlKey::Ipv6Forward,
-        SysctlKey::AcceptRa(ifname("up0")),
     ];
     let write = |key: &SysctlKey, value: &str| {
         let path = format!("/proc/sys/{}", key.path());

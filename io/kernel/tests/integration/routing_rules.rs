@@ -1,7 +1,9 @@
 //! Tests routing rules and the routes of Tartan's further routing tables. The tests of the kernel model cover their random
 //! combinations with other rows.
 
-use tartan_dataplane::{KernelState, Route, RouteTable, RoutingRule, Row, Rows, Scope, StepError, diff};
+use tartan_dataplane::{
+    KernelState, Route, RouteTable, RoutingRule, Row, Rows, RulePriority, Scope, StepError, diff,
+};
 use tartan_kernel::{Kernel, Leftovers, Pins, netns};
 use tartan_model::Family;
 
@@ -15,8 +17,16 @@ fn table() -> RouteTable {
 fn desired() -> Rows {
     let mut rows = vec![Row::Link(bridge("tartan0")), address("tartan0", "10.1.0.1/24", Scope::Global)];
     for (source, dst, gateway) in [("10.1.0.5", "0.0.0.0/0", "10.1.0.9"), ("fd01::5", "::/0", "fd01::9")] {
-        let lookup = RoutingRule::Lookup { source: source.parse().unwrap(), table: table() };
-        let rules = [RoutingRule::End(lookup.family()), RoutingRule::SkipUnmarked(lookup.family()), lookup];
+        let lookup = RoutingRule::Lookup {
+            source: source.parse().unwrap(),
+            table: table(),
+            first: RulePriority::USUAL,
+        };
+        let rules = [
+            RoutingRule::End(lookup.family(), RulePriority::USUAL),
+            RoutingRule::SkipUnmarked(lookup.family(), RulePriority::USUAL),
+            lookup,
+        ];
         rows.extend(rules.map(Row::RoutingRule));
         rows.push(Row::Route(Route { table: table(), ..via(dst, gateway, "tartan0") }));
     }
@@ -101,7 +111,7 @@ fn a_kernel_without_routing_rules_gets_no_route_for_another_table() {
     for (family, dst, expected) in [(Family::Ipv4, "0.0.0.0/0", Ok(())), (Family::Ipv6, "::/0", missing)] {
         let rows = [
             Row::Route(Route { table: table(), ..blackhole(dst) }),
-            Row::RoutingRule(RoutingRule::End(family)),
+            Row::RoutingRule(RoutingRule::End(family, RulePriority::USUAL)),
         ];
         assert_eq!(kernel.apply(&rows.map(create)), [expected.clone(), expected]);
     }

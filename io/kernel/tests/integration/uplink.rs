@@ -60,10 +60,10 @@ fn default_routes_of_any_protocol_are_found_in_another_namespace() {
     assert_eq!(Kernel::default_routes(node.fd()).unwrap(), BTreeSet::from(Family::ALL));
 }
 
-fn chosen(network: &Network, choice: &UplinkChoice) -> Option<(String, u32, Vec<String>, bool)> {
+fn chosen(network: &Network, choice: &UplinkChoice) -> Option<(String, u32, Vec<String>)> {
     let uplink = network.node.kernel().uplink(choice, None, None).unwrap().ok()?;
     let addresses = uplink.addresses.iter().map(ToString::to_string).collect();
-    Some((uplink.name.to_string(), uplink.mtu.into(), addresses, uplink.accepts_routers))
+    Some((uplink.name.to_string(), uplink.mtu.into(), addresses))
 }
 
 /// Returns the reason why no uplink matches `choice`.
@@ -71,13 +71,8 @@ fn no_uplink_reason(network: &Network, choice: &str) -> NoUplink {
     network.node.kernel().uplink(&choice.parse().unwrap(), None, None).unwrap().unwrap_err()
 }
 
-fn expected_uplink(
-    name: &str,
-    mtu: u32,
-    addresses: [&str; 2],
-    advertised: bool,
-) -> Option<(String, u32, Vec<String>, bool)> {
-    Some((name.into(), mtu, addresses.map(str::to_string).to_vec(), advertised))
+fn expected_uplink(name: &str, mtu: u32, addresses: [&str; 2]) -> Option<(String, u32, Vec<String>)> {
+    Some((name.into(), mtu, addresses.map(str::to_string).to_vec()))
 }
 
 fn default_route(rtnl: &mut Rtnl, family: AddressFamily, link: &str, metric: u32, protocol: RouteProtocol) {
@@ -96,29 +91,29 @@ fn default_route(rtnl: &mut Rtnl, family: AddressFamily, link: &str, metric: u32
 #[test]
 fn uplink_is_chosen_by_default_route() {
     let mut network = network();
-    let up0 = |advertised| expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"], advertised);
-    let up1 = |advertised| expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], advertised);
+    let up0 = || expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"]);
+    let up1 = || expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"]);
     assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), None);
     default_route(&mut network.rtnl, AddressFamily::Inet6, "up0", 1024, RouteProtocol::Static);
-    assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), up0(false));
+    assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), up0());
     default_route(&mut network.rtnl, AddressFamily::Inet6, "up1", 512, RouteProtocol::Ra);
-    assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), up1(true));
+    assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), up1());
     default_route(&mut network.rtnl, AddressFamily::Inet, "up0", 200, RouteProtocol::Dhcp);
-    assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), up0(false));
+    assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), up0());
     default_route(&mut network.rtnl, AddressFamily::Inet, "up1", 100, RouteProtocol::Dhcp);
-    assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), up1(true));
+    assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), up1());
 }
 
 #[test]
 fn uplink_is_chosen_by_name_or_range() {
     let network = network();
-    let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], false);
+    let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"]);
     assert_eq!(chosen(&network, &UplinkChoice::Named(ifname("up1"))), up1);
     assert_eq!(chosen(&network, &UplinkChoice::Named(ifname("up7"))), None);
     for range in ["198.51.100.0/24", "198.51.0.0/16", "2001:db8:1::/48", "2001:db8:1::1/128"] {
         assert_eq!(chosen(&network, &UplinkChoice::Holding(range.parse().unwrap())), up1, "{range}");
     }
-    let second = expected_uplink("up0", 1500, ["192.0.2.7/24", "2001:db8::1/64"], false);
+    let second = expected_uplink("up0", 1500, ["192.0.2.7/24", "2001:db8::1/64"]);
     assert_eq!(chosen(&network, &UplinkChoice::Holding("192.0.2.7/32".parse().unwrap())), second);
     assert_eq!(chosen(&network, &UplinkChoice::Holding("10.0.0.0/8".parse().unwrap())), None);
 }
@@ -159,8 +154,8 @@ fn tartan_link_is_never_the_uplink() {
 fn uplink_is_chosen_by_name_pattern() {
     let mut network = network();
     let like = |pattern: &str| pattern.parse::<UplinkChoice>().unwrap();
-    let up0 = expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"], false);
-    let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], false);
+    let up0 = expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"]);
+    let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"]);
     for pattern in ["up*", "*", "up?", "u[a-z][!1-9]", "up[0]", "*0"] {
         assert_eq!(chosen(&network, &like(pattern)), up0, "{pattern}");
     }
@@ -176,8 +171,8 @@ fn uplink_is_chosen_by_name_pattern() {
 #[test]
 fn uplink_is_chosen_by_reachable_address() {
     let mut network = network();
-    let up0 = expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"], false);
-    let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], false);
+    let up0 = expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"]);
+    let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"]);
     for (address, expected) in
         [("192.0.2.99", &up0), ("198.51.100.99", &up1), ("2001:db8::99", &up0), ("2001:db8:1::99", &up1)]
     {
@@ -210,21 +205,6 @@ fn missing_uplink_reports_the_reason() {
     assert_eq!(no_uplink_reason(&network, "10.0.0.0/8"), NoUplink::NotIn("10.0.0.0/8".parse().unwrap()));
     network.rtnl.set_down(&ifname("up1")).unwrap();
     assert_eq!(no_uplink_reason(&network, "up1"), NoUplink::Down(ifname("up1")));
-}
-
-/// A link that ignored router advertisements because forwarding was already enabled must keep ignoring them. A link
-/// that accepted them must keep accepting them.
-#[test]
-fn accepts_routers_follows_accept_ra_and_forwarding() {
-    let network = network();
-    let accepts_routers = || chosen(&network, &UplinkChoice::Named(ifname("up0"))).unwrap().3;
-    assert!(!accepts_routers());
-    accept_ra(&network.node, "up0", "1");
-    assert!(accepts_routers());
-    write(&network.node, "/proc/sys/net/ipv6/conf/all/forwarding", "1");
-    assert!(!accepts_routers());
-    accept_ra(&network.node, "up0", "2");
-    assert!(accepts_routers());
 }
 
 fn current(network: &Network, choice: &str) -> Uplink {

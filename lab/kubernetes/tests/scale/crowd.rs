@@ -90,6 +90,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
         id,
         name: name.parse()?,
         addresses: vec![Layout::plain(Family::Ipv4).node_address(FIRST_INDEX + number)?],
+        interfaces: tartan_model::Interfaces::default(),
         public_addresses: Vec::new(),
         nat: Vec::new(),
         mtu: Mtu::ETHERNET,

@@ -17,33 +17,76 @@ fn forwarding_keeps_an_advertised_default_route() {
     let lab = Lab::up("t-advertise", &["--nodes", "1", "--pods", "1", "--family", "dual"]);
     // The first advertisement arrives after forwarding is enabled.
     assert_eq!(read(&lab, "ipv6/conf/all/forwarding"), "1");
-    advertise(&lab, 600);
+    advertise(&lab, 0, 600);
     wait_for(&lab, "the advertised route is accepted", |lab| lifetime(lab).is_some());
     lab.lab(&["fault", "add", "stop", "n1"]).ok();
     // Reset the sysctls to those of a node that never ran an agent.
     write(&lab, "ipv6/conf/eth0/accept_ra", "1");
     write(&lab, "ipv6/conf/all/forwarding", "0");
-    advertise(&lab, 600);
+    advertise(&lab, 0, 600);
     wait_for(&lab, "the route is installed", |lab| lifetime(lab).is_some());
     // Control: without the agent, enabling forwarding removes the route. This shows that the test can fail.
     write(&lab, "ipv6/conf/all/forwarding", "1");
     assert_eq!(lifetime(&lab), None, "this kernel keeps the route by itself");
     write(&lab, "ipv6/conf/all/forwarding", "0");
-    advertise(&lab, 20);
+    advertise(&lab, 0, 20);
     wait_for(&lab, "the route is installed again", |lab| lifetime(lab).is_some());
 
     lab.lab(&["fault", "clear"]).ok();
     assert_eq!(read(&lab, "ipv6/conf/all/forwarding"), "1");
     assert!(lifetime(&lab).is_some_and(|left| left <= 20), "{:?}", lifetime(&lab));
-    advertise(&lab, 600);
+    advertise(&lab, 0, 600);
     wait_for(&lab, "the route's lifetime is renewed", |lab| lifetime(lab).is_some_and(|left| left > 500));
 
     // Another process resets `accept_ra`. The agent can detect this only by watching the file.
     write(&lab, "ipv6/conf/eth0/accept_ra", "1");
     wait_for(&lab, "accept_ra is restored", |lab| read(lab, "ipv6/conf/eth0/accept_ra") == "2");
-    advertise(&lab, 1200);
+    advertise(&lab, 0, 1200);
     wait_for(&lab, "advertisements are accepted", |lab| lifetime(lab).is_some_and(|left| left > 1000));
     lab.assert_full(1, &[]);
+}
+
+#[test]
+fn each_link_accepts_or_refuses_advertisements_as_before() {
+    let lab = Lab::up("t-advertise", &["--nodes", "1", "--pods", "1", "--family", "dual", "--uplinks", "3"]);
+    let learned = |lab: &Lab, link: &str| {
+        !lab.on_node("n1", &["ip", "-6", "route", "show", "default", "proto", "ra", "dev", link]).is_empty()
+    };
+    lab.lab(&["fault", "add", "stop", "n1"]).ok();
+    write(&lab, "ipv6/conf/all/forwarding", "0");
+    write(&lab, "ipv6/conf/eth1/accept_ra", "1");
+    advertise(&lab, 1, 600);
+    wait_for(&lab, "the route is installed", |lab| learned(lab, "eth1"));
+    // A network manager handles the uplink, and release 0.4.0 has overridden another on the third link.
+    write(&lab, "ipv6/conf/eth0/accept_ra", "0");
+    lab.on_node(
+        "n1",
+        &[
+            "ip", "-6", "route", "add", "default", "via", "fe80::99", "dev", "eth0", "proto", "ra", "metric",
+            "9",
+        ],
+    );
+    let file = lab.file("n1", "state/sysctls.json");
+    let mut saved: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    saved["net/ipv6/conf/eth2/accept_ra"] = "0".into();
+    fs::write(&file, saved.to_string()).unwrap();
+    assert_eq!(read(&lab, "ipv6/conf/eth2/accept_ra"), "2");
+
+    lab.lab(&["fault", "clear"]).ok();
+    assert_eq!(read(&lab, "ipv6/conf/all/forwarding"), "1");
+    assert!(learned(&lab, "eth1"));
+    let values = |lab: &Lab, links: &[&str]| -> String {
+        links.iter().map(|link| read(lab, &format!("ipv6/conf/{link}/accept_ra"))).collect()
+    };
+    assert_eq!(values(&lab, &["eth0", "eth1", "eth2"]), "020");
+
+    write(&lab, "ipv6/conf/eth1/accept_ra", "0");
+    lab.on_node(
+        "n1",
+        &["sh", "-c", "ip link add docker0 type bridge; ip link add late type veth peer name veth1"],
+    );
+    wait_for(&lab, "a new link accepts advertisements", |lab| values(lab, &["late"]) == "2");
+    assert_eq!(values(&lab, &["eth1", "docker0", "veth1", "tartan.1"]), "0111");
 }
 
 #[track_caller]
@@ -72,11 +115,13 @@ fn read(lab: &Lab, setting: &str) -> String {
     text.expect("a setting").trim().into()
 }
 
-/// Sends a router advertisement (RFC 4861, section 4.2) to the node, with a router lifetime of `lifetime` seconds.
-fn advertise(lab: &Lab, lifetime: u16) {
-    let node = link_local(lab);
+/// Sends a router advertisement (RFC 4861, section 4.2) to `ethLINK`, with a router lifetime of `lifetime` seconds.
+fn advertise(lab: &Lab, link: usize, lifetime: u16) {
+    let node = link_local(lab, &format!("eth{link}"));
     let wire = netns::open(&lab.netns("wire")).expect("the wire");
-    let index = Rtnl::open_in(wire.as_fd()).expect("its kernel").index(&"wire".parse().expect("a name"));
+    let index = Rtnl::open_in(wire.as_fd())
+        .expect("its kernel")
+        .index(&["wire", "wire2", "wire3"][link].parse().expect("a name"));
     let to = SockaddrIn6::from(SocketAddrV6::new(node, 0, 0, index.expect("the router's link")));
     let socket = netns::run_in(wire.as_fd(), || {
         socket(AddressFamily::Inet6, SockType::Raw, SockFlag::empty(), SockProtocol::IcmpV6)
@@ -94,9 +139,9 @@ fn advertise(lab: &Lab, lifetime: u16) {
     });
 }
 
-/// Returns the link-local address of the node's uplink.
-fn link_local(lab: &Lab) -> Ipv6Addr {
-    let text = lab.on_node("n1", &["ip", "-6", "-o", "address", "show", "dev", "eth0", "scope", "link"]);
+/// Returns the link-local address of one of the node's links.
+fn link_local(lab: &Lab, link: &str) -> Ipv6Addr {
+    let text = lab.on_node("n1", &["ip", "-6", "-o", "address", "show", "dev", link, "scope", "link"]);
     let word = text.split_whitespace().nth(3).expect("an address");
     word.split('/').next().expect("text").parse().expect("an address")
 }

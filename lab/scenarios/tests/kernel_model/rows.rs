@@ -267,8 +267,8 @@ fn other_table(dice: &mut Dice<'_>) -> RouteTable {
 fn routing_rule(dice: &mut Dice<'_>) -> RoutingRule {
     let source = ip(dice.word(&["10.0.1.5", "10.0.1.6", "fd00::5"]));
     match dice.roll(4) {
-        0 => RoutingRule::End(Family::of(source)),
-        1 => RoutingRule::SkipUnmarked(Family::of(source)),
-        _ => RoutingRule::Lookup { source, table: other_table(dice) },
+        0 => RoutingRule::End(Family::of(source), RulePriority::USUAL),
+        1 => RoutingRule::SkipUnmarked(Family::of(source), RulePriority::USUAL),
+        _ => RoutingRule::Lookup { source, table: other_table(dice), first: RulePriority::USUAL },
     }
 }

@@ -8,6 +8,7 @@
     reason = "tests panic on failure"
 )]
 
+mod advertisements;
 mod booted;
 mod habits;
 mod installed;

@@ -41,7 +41,6 @@ impl FakeNode {
             mtu: Mtu::try_from(1500).expect("an MTU"),
             addresses: vec![address],
             public_addresses: Vec::new(),
-            accepts_routers: false,
             by_default_route: true,
             is_strict: false,
             preferred: None,

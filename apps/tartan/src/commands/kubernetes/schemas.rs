@@ -151,6 +151,7 @@ fn objects_published_by_nodes_match_their_crds() {
         id: "0123456789abcdef0123456789abcdef".parse().unwrap(),
         name: "n1".parse().unwrap(),
         addresses: vec!["192.0.2.1/24".parse().unwrap()],
+        interfaces: tartan_model::Interfaces::default(),
         public_addresses: vec!["198.51.100.1".parse().unwrap()],
         nat: Vec::new(),
         mtu: Mtu::ETHERNET,

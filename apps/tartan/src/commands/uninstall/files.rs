@@ -67,8 +67,10 @@ const STATE: [&str; 36] = [
 /// The agent's databases: the records of its pods, and its copies of a mesh's state and of a store.
 const RECORDS: [&str; 3] = ["records.db", "mesh.db", "store.db"];
 /// Files in the agent's run directory, other than sockets.
-const RUN: [&str; 14] = [
+const RUN: [&str; 16] = [
     "backup",
+    "gateway-pods.json",
+    "gateway-pods.json.new",
     "gateways.json",
     "gateways.json.new",
     "mesh",

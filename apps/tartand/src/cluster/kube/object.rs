@@ -113,7 +113,13 @@ fn parse_update(kind: ObjectKind, value: Value) -> Result<Update, String> {
     if kind == ObjectKind::Pod {
         return read_pod(value).map(|(name, pod)| Update::Pod(name, Some(pod)));
     }
-    Update::from_object(read(kind, value)?).map_err(|error| error.to_string())
+    let created = value.pointer("/metadata/creationTimestamp").and_then(Value::as_str).map(Into::into);
+    let mut object = read(kind, value)?;
+    if let Object::EgressGateway(gateway) = &mut object {
+        // The older of two gateways keeps an address that both have.
+        gateway.metadata.annotations.created = created;
+    }
+    Update::from_object(object).map_err(|error| error.to_string())
 }
 
 fn subject(kind: ObjectKind, text: &RawValue) -> Option<Subject> {

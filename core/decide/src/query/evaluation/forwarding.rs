@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use tartan_dataplane::policy::Direction;
-use tartan_model::{Name, NodeId, Verdict};
+use tartan_model::{InterfaceAddress, Name, NodeId, Verdict};
 use tartan_objects::calico::HostInterface;
 use tartan_policy::explain::{Explanation, Flow};
 
@@ -98,13 +98,19 @@ impl Crossing {
 }
 
 /// Returns the host endpoint of the interface through which a node forwards packets to or from `other`. `is_own` is
-/// true if `other` is the node's own address. Addresses that are neither the node's nor in a pod range are assumed to
-/// be behind the uplink.
+/// true if `other` is the node's own address. An address to which the node has no known route is assumed to be behind
+/// the uplink.
 fn host_towards(world: &World, id: &NodeId, other: IpAddr, is_own: bool) -> Option<Name> {
     let node = addresses::node(world, *id)?;
     let is_known = is_own || world.networks.containing(other).is_some();
     let is_other_family = |address: &IpAddr| address.is_ipv4() != other.is_ipv4();
-    let address = if is_known { other } else { node.all_addresses().min_by_key(is_other_family)? };
+    let on_link =
+        node.interfaces.towards(other).and_then(|link| link.addresses.first()).map(InterfaceAddress::address);
+    let address = if is_known {
+        other
+    } else {
+        on_link.or_else(|| node.all_addresses().min_by_key(is_other_family))?
+    };
     let all_hosts = world.policy.hosts().all().iter();
     let hosts: Vec<(&Name, &Host)> =
         all_hosts.filter(|(_, host)| host.node.as_str() == node.name.as_str()).collect();

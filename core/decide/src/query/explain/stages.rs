@@ -59,11 +59,15 @@ fn isolate(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Fin
 /// Finds out whether an outside machine connects directly to a pod of a closed network.
 pub(super) fn unpublished(world: &World, trace: &Trace) -> Option<Finding> {
     let Flow { client, server, .. } = trace.flow;
-    let is_outside = |address| addresses::node_with_address(world, address).is_none();
+    // Of another node's addresses, only those of its uplink are admitted.
+    let node = addresses::node_with_address(world, client).and_then(|node| addresses::node(world, node));
+    let is_admitted = node.is_some_and(|node| {
+        node.all_addresses().any(|own| own == client) || addresses::node_of(world, server) == Some(node.id)
+    });
     if trace.pre_dnat.is_some()
         || trace.isolation().is_some()
-        || !is_outside(client)
-        || !is_outside(server)
+        || is_admitted
+        || addresses::node_with_address(world, server).is_some()
         || addresses::network_containing(world, client).is_some()
     {
         return None;
@@ -130,14 +134,14 @@ fn doubt(_: &World, routing: &dyn RoutingState, trace: &mut Trace) -> Option<Fin
     (!trace.is_denied()).then(|| routing.doubt(trace.ends(), trace.problem().is_some()))?.map(Finding::Hint)
 }
 
-/// Warns if nothing announces the address of the connection's egress gateway.
+/// Warns if the connection's egress gateway may lose packets or their replies.
 fn route_replies(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
     if trace.is_denied() {
         return None;
     }
     let name = departure(world, trace.flow.client, trace.flow.server)?.gateway;
     let gateway = world.gateways.all().iter().find(|gateway| gateway.name == *name)?;
-    Some(Finding::Hint(format!("EgressGateway {name}: {}", gateway.routing_warning()?)))
+    Some(Finding::Hint(format!("EgressGateway {name}: {}", gateway.warnings.first()?)))
 }
 
 /// The sleeve, WireGuard, Open vSwitch, IPsec without VXLAN and connections to the node itself always take the kernel's path.

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use tartan_dataplane::egress::{self, DIRECT_GATEWAYS, FLOATING, LOCAL_PODS, NODES, TABLE};
-use tartan_dataplane::{Parts, Route, RouteTable, Row, Rows, Ruleset, diff};
+use tartan_dataplane::{Parts, Route, RouteTable, Row, Rows, RulePriority, Ruleset, diff};
 use tartan_kernel::{Kernel, netns};
 use tartan_model::Cidr;
 
@@ -179,7 +179,8 @@ impl Topology {
         let table = RouteTable::new(8400).unwrap();
         let mut rows = selection();
         for at in FAMILIES {
-            rows.extend(egress::steered(ip(at.pod), table));
+            rows.extend(egress::steered(ip(at.pod), table, RulePriority::USUAL));
+            rows.extend(egress::translated(ip(at.pod), &[(Cidr::host(ip(at.server)), None)]));
             let (hop, link) = match self.path {
                 Path::Direct => (at.gateway, "eth0"),
                 Path::Vxlan => (at.tunnel[1], TUNNEL),
@@ -233,7 +234,7 @@ pub(super) fn selection() -> Vec<Row> {
 pub(super) fn service() -> Vec<Row> {
     let mut rows = Vec::new();
     for at in FAMILIES {
-        rows.extend(egress::served(ip(at.pod), ip(at.egress)));
+        rows.extend(egress::translated(ip(at.pod), &[(Cidr::host(ip(at.server)), Some(ip(at.egress)))]));
         rows.extend(egress::destinations_of(ip(at.egress), &[Cidr::host(ip(at.server))]));
         rows.push(FLOATING.element(TABLE, (ip(at.egress),)));
     }

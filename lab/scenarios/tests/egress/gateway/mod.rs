@@ -3,5 +3,8 @@
 mod debian;
 mod failover;
 mod faults;
+mod hosts;
+mod interfaces;
 mod reports;
+mod several;
 mod testbed;

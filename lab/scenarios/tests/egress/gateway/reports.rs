@@ -1,29 +1,18 @@
 //! Tests that the commands' output about an EgressGateway matches what happens to packets.
 
-use std::net::SocketAddr;
-
-use serde_json::{Value, json};
+use serde_json::json;
 use tartan_model::Family;
-use tartan_scenarios::gateways::{FLOATING, outside};
+use tartan_scenarios::gateways::FLOATING;
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::{Run, wait_until};
+use tartan_scenarios::wait_until;
 
 use super::testbed::{NODES, TIMEOUT, Testbed, addresses_of, gateway, source_of};
 
-fn with_file(testbed: &Testbed, verb: &str, object: &Value) -> Run {
-    let file = testbed.lab.file("n1", "gateway.json");
-    std::fs::write(&file, object.to_string()).unwrap();
-    testbed.lab.verb("n1", &[verb, "-f", &file.display().to_string()])
-}
-
-fn explain(testbed: &Testbed, family: Family) -> Run {
-    let server = SocketAddr::new(outside(family), 7100).to_string();
-    testbed.lab.verb("n3", &["explain", "pay3", &server, "--protocol", "udp", "-o", "json"])
-}
-
 fn assert_no_traces(testbed: &Testbed) {
     for node in NODES {
-        assert!(!testbed.lab.on_node(node, &["nft", "list", "tables"]).contains("egress"));
+        wait_until("the table is gone", TIMEOUT, || {
+            !testbed.lab.on_node(node, &["nft", "list", "tables"]).contains("egress")
+        });
         for family in ["-4", "-6"] {
             assert!(!testbed.lab.on_node(node, &["ip", family, "rule"]).contains("fwmark"));
         }
@@ -36,14 +25,14 @@ fn commands_agree_with_packets_from_creation_to_deletion() {
     let lab = &testbed.lab;
     let [pay1, pay3, _] = testbed.pods();
     assert_no_traces(&testbed);
-    let refused = with_file(&testbed, "apply", &gateway(&["n2"], &["172.30.0.3"]));
+    let refused = testbed.with_file("apply", &gateway(&["n2"], &["172.30.0.3"]));
     assert!(refused.code != 0 && refused.stderr.contains("belongs to node n3"), "{refused:?}");
-    let plan = with_file(&testbed, "plan", &gateway(&["n2"], &FLOATING)).stdout;
+    let plan = testbed.with_file("plan", &gateway(&["n2"], &FLOATING)).stdout;
     assert!(plan.contains("source of default/pay1, default/pay3: no gateway -> 172.30.201.1"), "{plan}");
     assert!(!plan.contains("applies to no running pod"), "{plan}");
     let mut misspelled = gateway(&["n2"], &FLOATING);
     misspelled["spec"]["selector"] = "app == 'pya'".into();
-    let plan = with_file(&testbed, "plan", &misspelled).stdout;
+    let plan = testbed.with_file("plan", &misspelled).stdout;
     assert!(plan.contains("EgressGateway bank applies to no running pod"), "{plan}");
 
     testbed.set_gateway(&["n2"], &FLOATING);
@@ -51,7 +40,7 @@ fn commands_agree_with_packets_from_creation_to_deletion() {
     assert_eq!(testbed.active(), "n2");
     assert_eq!(testbed.row("n3")["PODS"], "2");
     for (family, address) in Family::ALL.into_iter().zip(FLOATING) {
-        assert_eq!(explain(&testbed, family).ok().json()["egress_address"], address);
+        assert_eq!(testbed.explain(family).ok().json()["egress_address"], address);
         wait_until("the flow log has the egress address", TIMEOUT, || {
             let flows = lab.verb("n3", &["flows", "--pod", "pay3", "-o", "json"]).stdout;
             flows.contains(&format!(r#""egress_address":"{address}""#))
@@ -67,19 +56,19 @@ fn commands_agree_with_packets_from_creation_to_deletion() {
     lab.verb("n1", &["delete", "networkpolicy", "shut"]).ok();
     testbed.wait_for_sources(&pay3, FLOATING);
 
-    assert!(!explain(&testbed, Family::Ipv4).stdout.contains("static routes"));
-    with_file(&testbed, "apply", &gateway(&["n2"], &["203.0.113.77"])).ok();
+    assert!(!testbed.explain(Family::Ipv4).stdout.contains("static routes"));
+    testbed.with_file("apply", &gateway(&["n2"], &["203.0.113.77"])).ok();
     wait_until("explain warns that nothing announces the address", TIMEOUT, || {
-        explain(&testbed, Family::Ipv4).stdout.contains("static routes")
+        testbed.explain(Family::Ipv4).stdout.contains("static routes")
     });
 
-    with_file(&testbed, "apply", &gateway(&["absent"], &FLOATING)).ok();
+    testbed.with_file("apply", &gateway(&["absent"], &FLOATING)).ok();
     wait_until("the missing gateway is reported", TIMEOUT, || {
         lab.verb("n3", &["status", "-o", "json"]).stdout.contains("EgressGatewayUnavailable")
     });
     for family in Family::ALL {
         assert_eq!(source_of(&pay3, family), None);
-        assert_eq!(explain(&testbed, family).code, 1);
+        assert_eq!(testbed.explain(family).code, 1);
     }
 
     lab.verb("n1", &["delete", "egressgateway", "bank"]).ok();

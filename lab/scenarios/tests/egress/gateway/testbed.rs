@@ -16,7 +16,7 @@ use tartan_model::Family;
 use tartan_scenarios::calls::datagram_socket;
 use tartan_scenarios::gateways::{self, outside};
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::{Lab, holds_within, inside, run_command, wait_until};
+use tartan_scenarios::{Lab, Run, holds_within, inside, run_command, wait_until};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -133,6 +133,33 @@ impl Testbed {
             table.lines().map(|line| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()));
         let header = lines.next().unwrap();
         header.zip(lines.next().unwrap()).collect()
+    }
+
+    /// Runs a script in one of the lab's network namespaces, and returns its output.
+    #[track_caller]
+    pub(super) fn shell(&self, place: &str, script: &str) -> String {
+        let netns = self.lab.netns_name(place);
+        run_command(Command::new("ip").args(["netns", "exec", &netns, "sh", "-ec", script])).ok().stdout
+    }
+
+    /// Runs `apply` or `plan` with an object.
+    pub(super) fn with_file(&self, verb: &str, object: &Value) -> Run {
+        let file = self.lab.file("n1", "gateway.json");
+        std::fs::write(&file, object.to_string()).unwrap();
+        self.lab.verb("n1", &[verb, "-f", &file.display().to_string()])
+    }
+
+    /// Explains a connection from `pay3` to the outside server.
+    pub(super) fn explain(&self, family: Family) -> Run {
+        let server = SocketAddr::new(outside(family), PORT).to_string();
+        self.lab.verb("n3", &["explain", "pay3", &server, "--protocol", "udp", "-o", "json"])
+    }
+
+    /// Waits until a node's status contains a text, or no longer does.
+    #[track_caller]
+    pub(super) fn wait_for_status(&self, node: &str, text: &str, is_expected: bool) {
+        let status = || self.lab.verb(node, &["status", "-o", "json"]).stdout;
+        assert!(holds_within(TIMEOUT, || status().contains(text) == is_expected), "{text}: {}", status());
     }
 
     pub(super) fn on_router(&self, words: &[&str]) {

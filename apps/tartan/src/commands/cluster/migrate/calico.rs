@@ -363,9 +363,9 @@ impl Previous for Calico {
 
     fn prepare(&self, cluster: &Kubectl) -> Result<()> {
         blocks::allow_mirrors(cluster)?;
-        let change = if self.bird_ranges().is_some() { "=true" } else { "-" };
+        let runs_bird = self.bird_ranges().is_some();
         cluster.run(
-            &["annotate", "nodes", "--all", "--overwrite", &format!("{CALICO_SPEAKS_BGP}{change}")],
+            &["annotate", "nodes", "--all", "--overwrite", &format!("{CALICO_SPEAKS_BGP}={runs_bird}")],
             &[],
         )?;
         Ok(())

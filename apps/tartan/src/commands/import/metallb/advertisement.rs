@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_model::{IfName, Name};
+use tartan_model::{Family, IfName, Name};
 use tartan_objects::calico::ObjectSelector;
 
 use super::pool::Pool;
 use super::source::Source;
-use crate::commands::import::report::{Report, without_effect};
+use crate::commands::import::report::{Report, changed, without_effect};
 
 pub(super) struct Advertisement {
     pub(super) is_bgp: bool,
@@ -18,6 +18,8 @@ pub(super) struct Advertisement {
     /// The peers of a BGPAdvertisement. An empty list stands for all.
     pub(super) peers: Vec<Name>,
     pub(super) communities: Vec<String>,
+    /// The lengths of the announced prefixes, for IPv4 and IPv6.
+    lengths: [u8; 2],
 }
 
 impl Advertisement {
@@ -47,12 +49,22 @@ impl Advertisement {
             interfaces: Vec::new(),
             peers: Vec::new(),
             communities: Vec::new(),
+            lengths: Family::ALL.map(Family::bits),
         };
         if !advertisement.is_bgp {
             advertisement.interfaces = source.take("interfaces")?;
             return Ok(advertisement);
         }
         advertisement.peers = source.take("peers")?;
+        for (key, length) in
+            ["aggregationLength", "aggregationLengthV6"].into_iter().zip(&mut advertisement.lengths)
+        {
+            if let Some(shorter) = source.take::<Option<u8>>(key)?.filter(|it| it < length) {
+                *length = shorter;
+                let note = "to announce a whole range instead of its addresses, list it in the BGPConfiguration's serviceLoadBalancerIPs";
+                report.add(&source.field(key), changed(note));
+            }
+        }
         for text in source.take::<Vec<String>>("communities")? {
             let value = aliases.get(&text).unwrap_or(&text).trim_start_matches("large:");
             if !value.contains(':') {
@@ -64,5 +76,10 @@ impl Advertisement {
             advertisement.communities.push(value.into());
         }
         Ok(advertisement)
+    }
+
+    pub(super) fn prefix_length(&self, family: Family) -> u8 {
+        let [ipv4, ipv6] = self.lengths;
+        if family == Family::Ipv4 { ipv4 } else { ipv6 }
     }
 }

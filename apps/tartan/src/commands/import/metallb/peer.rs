@@ -1,10 +1,10 @@
 //! Converts MetalLB's BGPPeers. Each gets a BGPFilter, because MetalLB accepts no routes and announces only its pools.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
-use tartan_model::{Family, Name};
+use tartan_model::{Cidr, Family, Name};
 
 use super::advertisement::Advertisement;
 use super::output::calico_object;
@@ -14,9 +14,10 @@ use crate::commands::import::report::{Report, changed, kept};
 
 const BGP_PORT: u16 = 179;
 /// The fields without which a session would fail or lead into the wrong network, with advice.
-const UNSUPPORTED: [(&str, &str); 3] = [
+const UNSUPPORTED: [(&str, &str); 4] = [
     ("interface", "name the router by peerAddress"),
     ("dynamicASN", "name the router's AS by peerASN"),
+    ("localASN", "a node has one AS, so make the router expect myASN"),
     ("vrf", "Tartan uses only the default VRF"),
 ];
 
@@ -115,15 +116,31 @@ fn exports(peer: &Name, family: Family, pools: &[Pool], advertisements: &[Advert
             it.is_bgp && it.pools.contains(&pool.name) && (it.peers.is_empty() || it.peers.contains(peer))
         };
         let own: Vec<&Advertisement> = advertisements.iter().filter(applies).collect();
-        let communities: BTreeSet<&String> = own.iter().flat_map(|it| &it.communities).collect();
-        let operations: Vec<Value> =
-            communities.iter().map(|it| json!({"addCommunity": {"value": it}})).collect();
-        for range in pool.ranges.iter().filter(|range| !own.is_empty() && range.family() == family) {
-            rules.push(if operations.is_empty() {
-                json!({"action": "Accept", "cidr": range, "matchOperator": "In"})
-            } else {
-                json!({"action": "Accept", "cidr": range, "matchOperator": "In", "operations": operations})
-            });
+        let mut by_length: BTreeMap<u8, BTreeSet<&String>> = BTreeMap::new();
+        for advertisement in own {
+            by_length
+                .entry(advertisement.prefix_length(family))
+                .or_default()
+                .extend(&advertisement.communities);
+        }
+        // The first rule that matches applies, and each takes the routes that are at least as long as its own.
+        let count = by_length.len();
+        for (index, (length, communities)) in by_length.into_iter().rev().enumerate() {
+            let operations: Vec<Value> =
+                communities.iter().map(|it| json!({"addCommunity": {"value": it}})).collect();
+            for range in pool.ranges.iter().filter(|range| range.family() == family) {
+                let range = Cidr::containing(range.first(), length.min(range.length())).unwrap_or(*range);
+                let rule = json!({
+                    "action": "Accept",
+                    "cidr": range,
+                    "matchOperator": "In",
+                    "prefixLength": (index + 1 < count).then(|| json!({"min": length})),
+                    "operations": (!operations.is_empty()).then_some(&operations),
+                });
+                let Value::Object(mut fields) = rule else { continue };
+                fields.retain(|_, value| !value.is_null());
+                rules.push(fields.into());
+            }
         }
     }
     rules.push(json!({"action": "Reject"}));

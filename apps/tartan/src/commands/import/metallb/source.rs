@@ -12,18 +12,8 @@ use tartan_objects::calico::ObjectSelector;
 use crate::commands::import::report::{Report, without_effect};
 
 /// Fields without an equivalent: the key, the value that matches Tartan's behavior, and that behavior.
-const WITHOUT_EFFECT: [(&str, Option<u64>, &str); 11] = [
+const WITHOUT_EFFECT: [(&str, Option<u64>, &str); 9] = [
     ("serviceAllocation.priority", Some(0), "pools are used in the order of their names"),
-    (
-        "aggregationLength",
-        Some(32),
-        "to announce a whole range, list it in the BGPConfiguration's serviceLoadBalancerIPs",
-    ),
-    (
-        "aggregationLengthV6",
-        Some(128),
-        "to announce a whole range, list it in the BGPConfiguration's serviceLoadBalancerIPs",
-    ),
     ("localPref", Some(0), "set the preference on the router, for example by a community"),
     ("holdTime", None, "Tartan's BGP timers are fixed"),
     ("keepaliveTime", None, "Tartan's BGP timers are fixed"),

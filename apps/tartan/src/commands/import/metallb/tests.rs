@@ -60,6 +60,26 @@ fn a_peer_gets_only_its_advertised_pools() {
 }
 
 #[test]
+fn each_prefix_length_keeps_its_own_communities() {
+    let (objects, report) = converted(&[
+        ("IPAddressPool", "public", "addresses: [198.51.100.0/24, '2001:db8::/120']"),
+        ("BGPAdvertisement", "local", "communities: ['65535:65282']"),
+        ("BGPAdvertisement", "wide", "aggregationLength: 24, aggregationLengthV6: 120"),
+        ("BGPPeer", "tor", "myASN: 65001, peerASN: 65000, peerAddress: 192.0.2.1"),
+    ])
+    .unwrap();
+    let filter = objects.iter().find(|object| object["kind"] == "BGPFilter").unwrap();
+    for (key, range, host) in [("exportV4", "198.51.100.0/24", 32), ("exportV6", "2001:db8::/120", 128)] {
+        let whole = json!({"action": "Accept", "cidr": range, "matchOperator": "In"});
+        let mut single = whole.clone();
+        single["prefixLength"] = json!({"min": host});
+        single["operations"] = json!([{"addCommunity": {"value": "65535:65282"}}]);
+        assert_eq!(filter["spec"][key], json!([single, whole, {"action": "Reject"}]));
+    }
+    assert!(report.contains("serviceLoadBalancerIPs"), "{report}");
+}
+
+#[test]
 fn errors_name_the_field() {
     for (kind, spec, field) in [
         ("IPAddressPool", "addresses: [10.0.0.9-10.0.0.1]", "addresses"),
@@ -68,6 +88,7 @@ fn errors_name_the_field() {
         ("BGPAdvertisement", "communities: [absent]", "communities"),
         ("BGPPeer", "myASN: 1, peerASN: 2, peerAddress: router", "peerAddress"),
         ("BGPPeer", "myASN: 1, peerASN: 2, peerAddress: 192.0.2.1, vrf: red", "vrf"),
+        ("BGPPeer", "myASN: 1, peerASN: 2, peerAddress: '2001:db8::1', localASN: 3", "localASN"),
     ] {
         let error = converted(&[(kind, "x", spec)]).unwrap_err();
         assert!(error.contains(&format!("{kind} x spec.{field}")), "{error}");

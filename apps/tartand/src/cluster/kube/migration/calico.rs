@@ -20,7 +20,7 @@ pub(super) fn peer(node: &KubeNode, family: Family, blocks: &[Cidr]) -> Option<P
         None => default_mac(&node.metadata.name, family)?,
     };
     let has_vxlan = Family::ALL.into_iter().any(|family| tunnel_address(node, family).is_some());
-    let speaks_bgp = !has_vxlan || node.annotation(CALICO_SPEAKS_BGP).is_some();
+    let speaks_bgp = node.annotation(CALICO_SPEAKS_BGP).map_or(!has_vxlan, |runs_bird| runs_bird == "true");
     let daemon = if speaks_bgp { PreviousDaemon::CalicoWithBgp } else { PreviousDaemon::Calico };
     let mut peer = Peer::new(node, daemon, mac, address, blocks)?;
     if let Some(tunnel) = tunnel_address(node, family) {
@@ -83,6 +83,12 @@ mod tests {
         assert_eq!(id(&[address, tunnel]).previous_daemon(), Some(PreviousDaemon::Calico));
         assert_eq!(id(&[address]).previous_daemon(), Some(PreviousDaemon::CalicoWithBgp));
         assert_eq!(id(&[address, tunnel, (CALICO_SPEAKS_BGP, "true")]), id(&[address]));
+        for (family, address) in Family::ALL.into_iter().zip(["192.0.2.12/24", "2001:db8::12/64"]) {
+            let node =
+                node(&[(CalicoAnnotations::of(family).address, address), (CALICO_SPEAKS_BGP, "false")]);
+            let daemon = peer(&node, family, &[]).unwrap().node.id.previous_daemon();
+            assert_eq!(daemon, Some(PreviousDaemon::Calico), "Felix can program the routes itself");
+        }
     }
 
     /// A node that has moved back keeps Tartan's MAC address on both devices.

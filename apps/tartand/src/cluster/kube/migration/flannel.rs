@@ -92,6 +92,7 @@ mod tests {
             id: NodeId::from_bytes([0x12; 16]),
             name: "n1".parse().unwrap(),
             addresses: vec!["192.0.2.1/24".parse().unwrap()],
+            interfaces: tartan_model::Interfaces::default(),
             public_addresses: Vec::new(),
             nat: Vec::new(),
             mtu: Mtu::ETHERNET,

@@ -23,6 +23,7 @@ impl Peer {
             id: daemon.peer_id(mac, address.family())?,
             name: node.metadata.name.parse().ok()?,
             addresses: vec![address],
+            interfaces: tartan_model::Interfaces::default(),
             public_addresses: Vec::new(),
             nat: Vec::new(),
             mtu: Mtu::ETHERNET,

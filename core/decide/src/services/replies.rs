@@ -1,0 +1,107 @@
+//! Chooses the interfaces whose LoadBalancer addresses need routes of their own for replies.
+
+use std::net::IpAddr;
+
+use tartan_dataplane::{Row, RulePriority, replies};
+use tartan_model::{Cidr, Family, IfName, Interface, InterfaceAddress};
+use tartan_objects::calico::{IpPool, LoadBalancerPool};
+
+use super::reach::{link_for, on_link};
+use crate::{World, bgp};
+
+/// The interfaces in the order of their slots, and their routes and routing rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ReplyRouting {
+    pub(crate) links: Vec<IfName>,
+    /// The interfaces that did not get a slot.
+    pub(crate) surplus: Vec<IfName>,
+    pub(super) rows: Vec<Row>,
+    /// The interface of the only BGP router in each family.
+    bgp_links: Vec<(Family, IfName)>,
+}
+
+impl ReplyRouting {
+    pub(super) fn new(world: &World, pod_ranges: &[Cidr]) -> ReplyRouting {
+        let mut routing = ReplyRouting::default();
+        let host = world.local.host();
+        let pools: Vec<LoadBalancerPool> =
+            world.objects.all::<IpPool>().filter_map(IpPool::for_load_balancers).collect();
+        for link in host.links.iter().filter(|link| link.is_ethernet) {
+            let has_other_link = |family: &Family| {
+                host.links.iter().any(|it| it.name != link.name && it.address(*family).is_some())
+            };
+            for family in Family::ALL.into_iter().filter(has_other_link) {
+                let mut pools = pools.iter().filter(|pool| pool.range.family() == family).peekable();
+                let bgp_router = pools.peek().and_then(|_| only_bgp_router(world, link, family));
+                let announces = |pool: &LoadBalancerPool| {
+                    let parts = link.subnets().filter_map(|own| own.network().intersection(pool.range));
+                    parts
+                        .chain([pool.range])
+                        .any(|part| link_for(world, pool, part).is_some_and(|it| *it.0 == link.name))
+                };
+                if bgp_router.is_none() && !pools.any(announces) {
+                    continue;
+                }
+                let Some(router) = host.routers.get(&(link.name.clone(), family)).copied().or(bgp_router)
+                else {
+                    continue;
+                };
+                let clients = routed_elsewhere(world, link, family, pod_ranges);
+                if !clients.is_empty() {
+                    routing.add(world, &link.name, router, &clients);
+                    routing.bgp_links.extend(bgp_router.map(|_| (family, link.name.clone())));
+                }
+            }
+        }
+        routing
+    }
+
+    fn add(&mut self, world: &World, link: &IfName, router: IpAddr, clients: &[Cidr]) {
+        if self.links.last() != Some(link) {
+            if self.links.len() == replies::SLOTS {
+                return self.surplus.push(link.clone());
+            }
+            self.links.push(link.clone());
+        }
+        let first = RulePriority::before(&world.local.host().rules, Family::of(router))
+            .unwrap_or(RulePriority::USUAL);
+        self.rows.extend(replies::routes(self.links.len() - 1, clients, link, router, first));
+    }
+
+    /// Returns the row that routes the replies from a LoadBalancer address, if they need that.
+    pub(super) fn row(&self, world: &World, address: IpAddr) -> Option<Row> {
+        if self.links.is_empty() {
+            return None;
+        }
+        let by_bgp =
+            self.bgp_links.iter().find(|(family, _)| *family == Family::of(address)).map(|(_, link)| link);
+        let link = on_link(world, address).map(|(link, _)| link).or(by_bgp)?;
+        replies::address(self.links.iter().position(|other| other == link)?, address)
+    }
+}
+
+/// Returns the BGP router on a link, if the node has no other. With several, any of them may send a request, or have failed.
+fn only_bgp_router(world: &World, link: &Interface, family: Family) -> Option<IpAddr> {
+    let routers = bgp::routers_of(world, &world.local.node()?);
+    let mut routers = routers.into_iter().filter(|router| router.is_none_or(|it| Family::of(it) == family));
+    let router = routers.next().flatten().filter(|_| routers.next().is_none())?;
+    link.subnets().any(|own| own.network().contains(router)).then_some(router)
+}
+
+/// Returns the possible clients to which the host has no route through this link. Pods, other programs' guests and the hosts
+/// of a VPN are left out, because their requests do not come from the link's router.
+fn routed_elsewhere(world: &World, link: &Interface, family: Family, pod_ranges: &[Cidr]) -> Vec<Cidr> {
+    let guests = world.local.host().guests.iter().flat_map(Interface::subnets).map(InterfaceAddress::network);
+    let mut ranges: Vec<(Cidr, bool)> =
+        pod_ranges.iter().copied().chain(guests).map(|range| (range, false)).collect();
+    for (range, through) in world.local.interfaces().routes() {
+        // A VPN client replaces the default route with that route's halves.
+        ranges.push((range, through.name != link.name && (through.is_ethernet || range.length() <= 1)));
+    }
+    // Tartan's own BGP speaker may have learned the default route, and then the link's router has announced it.
+    ranges.push((Cidr::everything(family), true));
+    ranges.retain(|(range, _)| range.family() == family);
+    Cidr::aggregate(
+        Cidr::first_matches(ranges).into_iter().filter(|(_, is_elsewhere)| *is_elsewhere).map(|it| it.0),
+    )
+}

@@ -1,0 +1,164 @@
+//! Gateways on nodes with several interfaces and addresses.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde_json::json;
+use tartan_model::Family;
+use tartan_scenarios::calls::pods_at;
+use tartan_scenarios::gateways::{FLOATING, serve_sources, source_seen};
+use tartan_scenarios::policies::apply;
+use tartan_scenarios::wait_until;
+
+use super::testbed::{NODES, TIMEOUT, Testbed, gateway, source_of};
+
+/// The addresses of `n1` on its second interface.
+const SECOND: [&str; 2] = ["172.29.0.1", "fd00:30:0:1::1"];
+
+/// Returns a script that adds or deletes the routes to the outside host through the second interface.
+fn routes(verb: &str, table: &str) -> String {
+    format!(
+        "ip route {verb} 192.0.2.0/24 via 172.29.255.254 table {table}
+         ip route {verb} 2001:db8:ffff::/64 via fd00:30:0:1:ffff:ffff:ffff:fffe table {table}"
+    )
+}
+
+#[test]
+fn a_gateway_uses_a_second_interface() {
+    let testbed = Testbed::with_pods("--preset canal --uplinks 2");
+    let [pay1, pay3, _] = testbed.pods();
+    testbed.shell("wire", "nft 'table inet strict { chain c { type filter hook prerouting priority 0; pkttype host fib saddr . iif oif missing drop; }; }'");
+    testbed.shell("n1", &routes("add", "main"));
+    let floating = ["172.29.200.1", "fd00:30:0:1::200:1"];
+    for (addresses, expected) in [(&[][..], SECOND), (&floating, floating), (&SECOND, SECOND)] {
+        testbed.set_gateway(&["n1"], addresses);
+        testbed.wait_for_sources(&pay1, expected);
+        testbed.wait_for_sources(&pay3, expected);
+        for (family, address) in Family::ALL.into_iter().zip(expected) {
+            assert_eq!(testbed.explain(family).ok().json()["egress_address"], address);
+        }
+        NODES.into_iter().for_each(|node| testbed.wait_for_status(node, "EgressGateway", false));
+    }
+
+    testbed.shell("n1", &[routes("delete", "main"), routes("add", "101")].join("\n"));
+    for (family, address) in Family::ALL.into_iter().zip(SECOND) {
+        let rule = |verb| {
+            format!("ip -{} rule {verb} from {address} lookup 101", if address.contains(':') { 6 } else { 4 })
+        };
+        testbed.shell("n1", &rule("add"));
+        let warning = format!("the routing rule for {address} does not apply");
+        testbed.wait_for_status("n3", &warning, true);
+        assert!(testbed.explain(family).stdout.contains(&warning));
+        testbed.shell("n1", &rule("delete"));
+    }
+}
+
+#[test]
+fn a_selected_pod_reaches_translated_ports_on_the_active_node() {
+    let testbed = Testbed::with_pods("--preset canal --uplinks 2");
+    let lab = &testbed.lab;
+    let [_, pay3, _] = testbed.pods();
+    lab.lab(&["pod", "add", "web", "--node", "n2", "-l", "app=web"]).ok();
+    let spec =
+        json!({"type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80, "nodePort": 30_080}]});
+    apply(
+        lab,
+        &json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec})
+            .to_string(),
+    );
+    testbed.set_gateway(&["n1"], &FLOATING);
+    testbed.wait_for_sources(&pay3, FLOATING);
+    // Other nodes do not know the addresses of a runtime's bridge, so they steer these packets.
+    let unknown = ["198.51.100.1", "2001:db8:5::1"];
+    testbed.shell("n1", "ip link add docker0 up type bridge; ip address add 198.51.100.1/24 dev docker0; ip address add 2001:db8:5::1/64 dev docker0 nodad");
+    for address in SECOND.into_iter().chain(unknown) {
+        let target = SocketAddr::new(address.parse().unwrap(), 30_080);
+        wait_until(&format!("{target} answers"), TIMEOUT, || {
+            pods_at(&pay3, target) == ["web".to_owned()].into()
+        });
+    }
+    serve_sources(&lab.netns("n2"), 7200);
+    for (server, source) in [("172.29.0.2", "172.29.0.3"), ("fd00:30:0:1::2", "fd00:30:0:1::3")] {
+        let server = SocketAddr::new(server.parse().unwrap(), 7200);
+        assert_eq!(source_seen(&pay3, server, TIMEOUT), source.parse().ok(), "nodes are never selected");
+    }
+}
+
+#[test]
+fn a_gateway_follows_another_programs_address_and_never_takes_it() {
+    let testbed = Testbed::with_pods("--preset canal");
+    let lab = &testbed.lab;
+    let [_, pay3, _] = testbed.pods();
+    let change = |node: &str, verb: &str| {
+        let [ipv4, ipv6] = FLOATING;
+        testbed.shell(
+            node,
+            &format!("ip address {verb} {ipv4}/32 dev eth0; ip address {verb} {ipv6}/128 dev eth0 nodad"),
+        );
+        // The other program would announce the move.
+        testbed.shell("wire", "ip neighbor flush dev wire");
+    };
+    change("n2", "add");
+    wait_until("apply refuses another node's address", TIMEOUT, || {
+        let plan = testbed.with_file("plan", &gateway(&["n1"], &FLOATING));
+        format!("{plan:?}").contains("belongs to node n2")
+    });
+    assert_ne!(testbed.with_file("apply", &gateway(&["n1"], &FLOATING)).code, 0);
+    testbed.set_gateway(&["n1", "n2"], &FLOATING);
+    testbed.wait_for_sources(&pay3, FLOATING);
+    assert_eq!(testbed.active(), "n2");
+
+    change("n2", "delete");
+    change("n1", "add");
+    wait_until("the gateway follows", TIMEOUT, || testbed.active() == "n1");
+    testbed.wait_for_sources(&pay3, FLOATING);
+
+    serve_sources(&lab.netns("n3"), 7200);
+    change("n1", "delete");
+    change("n3", "add");
+    testbed.wait_for_status("n1", "belongs to node n3", true);
+    for (family, address) in Family::ALL.into_iter().zip(FLOATING) {
+        assert_eq!(source_of(&pay3, family), None);
+        for client in ["outside", "n1", "n2", "default_pay1"] {
+            let server = SocketAddr::new(address.parse().unwrap(), 7200);
+            assert!(
+                source_seen(&lab.netns(client), server, Duration::from_secs(3)).is_some(),
+                "{client} to {server}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_new_pool_skips_a_gateways_address() {
+    let testbed = Testbed::with_pods("--preset canal");
+    let lab = &testbed.lab;
+    let refused = testbed.with_file("apply", &gateway(&["n1"], &["172.30.255.255"]));
+    assert!(refused.code != 0 && refused.stderr.contains("broadcast"), "{refused:?}");
+    let mut namespaced = gateway(&["n1"], &FLOATING);
+    namespaced["metadata"]["namespace"] = "shop".into();
+    assert!(testbed.with_file("apply", &namespaced).ok().stderr.contains("namespaceSelector"));
+    testbed.wait_for_sources(&testbed.pods()[1], FLOATING);
+    for (name, range) in [("lb4", "172.30.201.0/30"), ("lb6", "fd00:30::201:0/126")] {
+        let spec = json!({"cidr": range, "allowedUses": ["LoadBalancer"]});
+        let pool = json!({"apiVersion": "projectcalico.org/v3", "kind": "IPPool", "metadata": {"name": name}, "spec": spec});
+        apply(lab, &pool.to_string());
+    }
+    for name in ["a", "b", "c", "d"] {
+        let spec = json!({"type": "LoadBalancer", "selector": {"app": "other"}, "ports": [{"port": 80}]});
+        apply(
+            lab,
+            &json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})
+                .to_string(),
+        );
+    }
+    let services = lab.ask("n1", &["services"]).to_string();
+    for address in FLOATING {
+        assert!(
+            !services.contains(address)
+                && services.contains(&address.replace("1.1", "1.2").replace(":1", ":2")),
+            "{services}"
+        );
+    }
+    testbed.wait_for_sources(&testbed.pods()[1], FLOATING);
+}

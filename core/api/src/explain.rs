@@ -123,6 +123,9 @@ pub struct Explanation {
     /// The source address that the server sees, if an egress gateway translates the connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_address: Option<IpAddr>,
+    /// The source address that the server sees, if the client's node masquerades the connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub masquerade_address: Option<IpAddr>,
 }
 
 /// Whether a pod's DNS lookups let a rule by name allow a server.

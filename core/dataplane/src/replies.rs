@@ -45,6 +45,9 @@ static ADDRESSES: [ByFamily; SLOTS] = [
 static ELSEWHERE: ByFamily = by_family!("elsewhere", |name, F| Set::new(name, &[Address(F); 2])
     .with(Data::Dynamic)
     .limited_to(16_383));
+/// The addresses that had more such clients than fit. All their replies keep the usual route.
+static CROWDED: ByFamily =
+    by_family!("crowded", |name, F| Set::new(name, &[Address(F)]).with(Data::Dynamic).limited_to(4_095));
 
 /// Returns the table for the interfaces of the slots.
 pub fn table(links: &[IfName]) -> Table {
@@ -52,6 +55,7 @@ pub fn table(links: &[IfName]) -> Table {
     let mut replies = vec![vec![Statement::ToThisHost, ACCEPT]];
     for f in Family::ALL {
         let pair = || vec![CtSource(Original, f), CtDestination(Original, f)];
+        let address = || vec![CtDestination(Original, f)];
         let name = || ELSEWHERE[f].name.clone();
         for ((link, addresses), mark) in links.iter().zip(&ADDRESSES).zip(MARKS) {
             let rule = |rest: &[Statement]| -> Rule {
@@ -61,8 +65,15 @@ pub fn table(links: &[IfName]) -> Table {
                 rule(&[is_link(Iifname, link), InState(&[CtState::New]), Delete(name(), pair())]),
                 rule(&[is_link(Iifname, link), ACCEPT]),
                 rule(&[Update(name(), pair(), Some(CLIENT_TIMEOUT_SECONDS)), ACCEPT]),
+                rule(&[Update(CROWDED[f].name.clone(), address(), Some(CLIENT_TIMEOUT_SECONDS)), ACCEPT]),
             ]);
-            replies.push(rule(&[ELSEWHERE[f].lacks(pair()), Unmark(MARK_MASK), Mark(mark), ACCEPT]));
+            replies.push(rule(&[
+                ELSEWHERE[f].lacks(pair()),
+                CROWDED[f].lacks(address()),
+                Unmark(MARK_MASK),
+                Mark(mark),
+                ACCEPT,
+            ]));
         }
     }
     let reply = || vec![IsDnat, InDirection(Reply), goto("reply")];
@@ -82,7 +93,7 @@ pub fn table(links: &[IfName]) -> Table {
         Chain { name: "sending".into(), base: Some(rerouting), rules: vec![reply()] },
         Chain::filter("sent", Hook::Output, priority::REPLY_UNMARK, unmark()),
     ];
-    let sets = ADDRESSES.iter().chain([&ELSEWHERE]).flat_map(|both| &both.0).collect();
+    let sets = ADDRESSES.iter().chain([&ELSEWHERE, &CROWDED]).flat_map(|both| &both.0).collect();
     Table { id: TABLE, sets, chains }
 }
 
@@ -95,8 +106,14 @@ pub fn address(slot: usize, address: IpAddr) -> Option<Row> {
 pub fn routes(slot: usize, clients: &[Cidr], link: &IfName, router: IpAddr, first: RulePriority) -> Vec<Row> {
     let table = REPLY_TABLES.clone().nth(slot).and_then(RouteTable::new);
     let Some((table, mark)) = table.zip(MARKS.get(slot).copied()) else { return Vec::new() };
-    let mut rows =
-        vec![Row::RoutingRule(RoutingRule::Reply { family: Family::of(router), mark, table, first })];
+    let family = Family::of(router);
+    // The first two keep rules that are added without a priority out of Tartan's range.
+    let rules = [
+        RoutingRule::End(family, first),
+        RoutingRule::SkipUnmarked(family, first),
+        RoutingRule::Reply { family, mark, table, first },
+    ];
+    let mut rows = Vec::from(rules.map(Row::RoutingRule));
     rows.extend(
         clients.iter().map(|range| Row::Route(Route { table, ..Route::via(*range, router, link, None) })),
     );

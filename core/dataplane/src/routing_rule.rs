@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use serde::Serialize;
-use tartan_model::{Family, ForeignRule};
+use tartan_model::{Family, ForeignRule, RuleReach};
 
 use crate::RouteTable;
 use crate::replies::MARK_MASK;
@@ -18,20 +18,23 @@ pub struct RulePriority(pub u32);
 impl RulePriority {
     pub const USUAL: RulePriority = RulePriority(*ROUTING.start());
 
-    /// Returns the priority that puts Tartan's rules before all general rules of other programs, or the priority of a rule
-    /// that leaves no room. No fixed number does that, because a rule that is added without a priority, as wg-quick's are,
-    /// gets the one before all others (net/core/fib_rules.c, `fib_default_rule_pref`).
-    ///
-    /// # Errors
-    /// Fails if three consecutive priorities are not free before such a rule.
-    pub fn before(rules: &[ForeignRule], family: Family) -> Result<RulePriority, u32> {
-        let rules = || rules.iter().filter(|rule| rule.family == family);
-        let general = rules().filter(|rule| rule.is_general).map(|rule| rule.priority).min();
-        let Some(general) = general.filter(|priority| priority <= ROUTING.start()) else {
-            return Ok(RulePriority::USUAL);
-        };
+    /// Returns the priority that puts Tartan's rules before other programs' rules that could take their packets. No fixed number
+    /// does that, because a rule that is added without a priority, as wg-quick's are, gets the one before all others
+    /// (net/core/fib_rules.c, `fib_default_rule_pref`). Tartan's rules never enclose another program's, which packets would skip.
+    pub fn before(rules: &[ForeignRule], family: Family) -> RulePriority {
+        let rules = || rules.iter().filter(|rule| rule.family == family && rule.priority <= *ROUTING.end());
         let is_free = |first: &u32| rules().all(|rule| !(*first..=first + 2).contains(&rule.priority));
-        (1..general.saturating_sub(2)).rev().find(is_free).map(RulePriority).ok_or(general)
+        let rivals = rules().filter(|rule| rule.reach != RuleReach::None || ROUTING.contains(&rule.priority));
+        let room_before = |rule: &ForeignRule| {
+            (1..rule.priority.min(*ROUTING.start()).saturating_sub(2)).rev().find(is_free)
+        };
+        rivals.filter_map(room_before).min().map_or(RulePriority::USUAL, RulePriority)
+    }
+
+    /// Returns the farthest-reaching rule that has left no room for Tartan's rules before it.
+    pub fn overridden_by(self, rules: &[ForeignRule], family: Family) -> Option<&ForeignRule> {
+        let earlier = rules.iter().filter(|rule| rule.family == family && rule.priority < self.0);
+        earlier.filter(|rule| rule.reach != RuleReach::None).max_by_key(|rule| rule.reach)
     }
 
     pub const fn last(self) -> u32 {
@@ -102,14 +105,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_precede_general_rules_and_skip_no_others() {
-        let before = |rules: &[(u32, bool)]| {
-            let rule = |&(priority, is_general)| ForeignRule { family: Family::Ipv4, priority, is_general };
-            RulePriority::before(&rules.iter().map(rule).collect::<Vec<_>>(), Family::Ipv4)
+    fn rules_precede_their_rivals_and_enclose_no_others() {
+        let before = |rules: &[(u32, RuleReach)]| {
+            let rule = |&(priority, reach)| ForeignRule { family: Family::Ipv4, priority, reach };
+            let rules: Vec<ForeignRule> = rules.iter().map(rule).collect();
+            let first = RulePriority::before(&rules, Family::Ipv4);
+            (first.0, first.overridden_by(&rules, Family::Ipv4).map(|rule| rule.priority))
         };
-        assert_eq!(before(&[(100, false), (32_766, true)]), Ok(RulePriority::USUAL));
-        assert_eq!(before(&[(8398, true), (8399, true)]), Ok(RulePriority(8395)));
-        assert_eq!(before(&[(98, false), (100, true)]), Ok(RulePriority(95)));
-        assert_eq!(before(&[(3, true)]), Err(3));
+        assert_eq!(before(&[(100, RuleReach::None), (32_766, RuleReach::All)]), (8400, None));
+        assert_eq!(before(&[(8398, RuleReach::Some), (8399, RuleReach::All)]), (8395, None));
+        assert_eq!(before(&[(98, RuleReach::None), (100, RuleReach::Some)]), (95, None));
+        assert_eq!(before(&[(8498, RuleReach::None)]), (8397, None));
+        assert_eq!(before(&[(3, RuleReach::Some), (100, RuleReach::All)]), (97, Some(3)));
     }
 }

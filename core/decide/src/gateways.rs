@@ -189,7 +189,11 @@ impl Gateways {
                 self.stale.nodes.insert(*node);
                 return;
             }
-            Update::Services(ServiceUpdate::Service(..) | ServiceUpdate::Slice(..)) => return,
+            Update::Services(ServiceUpdate::Service(..)) => {
+                self.stale.catalog |= self.catalog.depends_on_services;
+                return;
+            }
+            Update::Services(ServiceUpdate::Slice(..)) => return,
             Update::Namespace(..) | Update::ReportsOwnPods => self.stale.all_nodes = true,
             Update::Pod(..) => self.stale.all_nodes |= has_all_pods,
             Update::ServiceRanges(_) | Update::Services(_) => self.stale.catalog = true,

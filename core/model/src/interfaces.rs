@@ -132,8 +132,16 @@ pub struct HostNetwork {
 pub struct ForeignRule {
     pub family: Family,
     pub priority: u32,
-    /// True if the rule can choose the route of any forwarded packet, as the rules of VPN clients do.
-    pub is_general: bool,
+    pub reach: RuleReach,
+}
+
+/// The forwarded packets whose route a routing rule can choose.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RuleReach {
+    None,
+    Some,
+    /// The rule leads all packets to a default route, as the rules of VPN clients do.
+    All,
 }
 
 impl HostNetwork {
@@ -147,6 +155,17 @@ impl HostNetwork {
             links.push(link);
         }
         Interfaces { links: links.into(), released: self.released.iter().copied().take(room).collect() }
+    }
+
+    /// Keeps each interface's best address in front, so that a floating address which arrives later is not used as a source.
+    pub fn keep_sources_of(&mut self, previous: &HostNetwork) {
+        for link in &mut self.links {
+            let Some(old) = previous.links.iter().find(|old| old.name == link.name) else { continue };
+            let was_best = |own: &InterfaceAddress| {
+                own.network().size() > 1 && old.address(own.family()) == Some(own.address())
+            };
+            link.addresses.sort_by_key(|own| !was_best(own));
+        }
     }
 
     /// Returns the links on which addresses can be announced by ARP and NDP.

@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 
 use tartan_dataplane::SysctlKey;
-use tartan_model::IfName;
+use tartan_model::{IfName, Interface};
 
 use crate::host_network::is_guest_name;
 use crate::marks::Marks;
@@ -20,8 +20,8 @@ const UNLESS_FORWARDING: &str = "1";
 pub(crate) const ALWAYS: &str = "2";
 
 /// Corrects `accept_ra` on the host's links, in the calling thread's network namespace. Returns the sysctls to watch.
-/// `will_forward` is true if the caller is about to enable forwarding.
-pub(crate) fn keep(settings: &Settings, will_forward: bool) -> io::Result<Vec<SysctlKey>> {
+/// `own` has the links that count whatever their names. `will_forward` is true if the caller is about to enable forwarding.
+pub(crate) fn keep(settings: &Settings, own: &[Interface], will_forward: bool) -> io::Result<Vec<SysctlKey>> {
     let read = |path: &str| Some(fs::read_to_string(settings.folder().join(path)).ok()?.trim().to_owned());
     let saved = settings.saved_values()?;
     let mut has_raised = false;
@@ -43,7 +43,7 @@ pub(crate) fn keep(settings: &Settings, will_forward: bool) -> io::Result<Vec<Sy
         return Ok(Vec::new());
     }
     let mut keys = Vec::new();
-    for link in host_links(settings)? {
+    for link in host_links(settings, own)? {
         let forwarding = format!("{LINKS}/{link}/forwarding");
         let was_router = if is_enabling { read(&forwarding) } else { saved.get(&forwarding).cloned() };
         let key = SysctlKey::AcceptRa(link);
@@ -60,14 +60,14 @@ pub(crate) fn keep(settings: &Settings, will_forward: bool) -> io::Result<Vec<Sy
     Ok(keys)
 }
 
-fn host_links(settings: &Settings) -> io::Result<Vec<IfName>> {
+fn host_links(settings: &Settings, own: &[Interface]) -> io::Result<Vec<IfName>> {
     let mut links = Vec::new();
     for entry in fs::read_dir(settings.folder().join(LINKS))? {
         if let Some(name) = entry?.file_name().to_str()
             && !["all", "default", "lo"].contains(&name)
             && let Ok(name) = name.parse()
             && !Marks::Node.is_our_name(&name)
-            && !is_guest_name(&name)
+            && (!is_guest_name(&name) || own.iter().any(|link| link.name == name))
         {
             links.push(name);
         }

@@ -12,7 +12,7 @@ use tartan_dataplane::LinkKind;
 use tartan_dataplane::reserved::mark::EGRESS;
 use tartan_model::{
     Cidr, Family, ForeignRule, HostNetwork, IfName, Interface, InterfaceAddress, Interfaces, NAME_SERVERS,
-    SourceRoute,
+    RuleReach, SourceRoute,
 };
 
 use crate::kernel::parsed;
@@ -100,15 +100,15 @@ pub(crate) fn read(
     for family in Family::ALL {
         let of_family = rules.iter().filter(|(of, rule)| *of == family && !routing_rules::is_ours(rule));
         let mut rules: Vec<Rule> = of_family.map(|(_, rule)| Rule::of(rule)).collect();
-        for rule in &rules {
-            let is_general = rule.table.is_some() && rule.source.is_none();
-            host.rules.push(ForeignRule { family, priority: rule.priority, is_general });
-        }
         if rules.is_empty() {
             // The kernel was built with only one table.
-            rules.push(Rule { priority: 0, table: Some(MAIN_TABLE), source: None, shortest_prefix: 0 });
+            rules.push(Rule { table: Some(MAIN_TABLE), ..Rule::default() });
         }
         let routes = read_routes(rtnl, family, &rules)?;
+        for rule in &rules {
+            let reach = rule.reach(&host.links, &routes);
+            host.rules.push(ForeignRule { family, priority: rule.priority, reach });
+        }
         add_routers(&mut host, &indexes, family, &routes);
         add_routes(&mut host, &indexes, &rules, &routes);
     }
@@ -149,8 +149,11 @@ fn read_addresses(rtnl: &mut Rtnl) -> Result<Vec<(u32, InterfaceAddress)>, Kerne
 }
 
 /// A routing rule of another program.
+#[derive(Default)]
 struct Rule {
     priority: u32,
+    /// True if the rule can look up a table for a forwarded packet with the mark [`EGRESS`].
+    can_match: bool,
     /// The table that the rule looks up. `None` if it does something else, or selects by more than the source.
     table: Option<u32>,
     source: Option<Cidr>,
@@ -161,9 +164,10 @@ struct Rule {
 impl Rule {
     fn of(message: &RuleMessage) -> Rule {
         let table = Some(message.header.table.into());
-        let mut rule = Rule { priority: 0, table, source: None, shortest_prefix: 0 };
+        let mut rule =
+            Rule { table, can_match: message.header.action == RuleAction::ToTable, ..Rule::default() };
         let (mut mark, mut mask) = (0, 0);
-        let mut is_understood = message.header.action == RuleAction::ToTable && message.header.tos == 0;
+        let mut is_understood = message.header.tos == 0;
         for attribute in &message.attributes {
             match attribute {
                 RuleAttribute::Priority(priority) => rule.priority = *priority,
@@ -175,15 +179,32 @@ impl Rule {
                 RuleAttribute::FwMark(value) => mark = *value,
                 RuleAttribute::FwMask(value) => mask = *value,
                 RuleAttribute::Protocol(_) => {}
+                RuleAttribute::L3MDev(true) | RuleAttribute::Oifname(_) => rule.can_match = false,
                 _ => is_understood = false,
             }
         }
         let is_inverted = message.header.flags.contains(RuleFlags::Invert);
-        let matches = ((EGRESS ^ mark) & mask == 0) != is_inverted;
-        if !is_understood || !matches || rule.table == Some(LOCAL_TABLE) {
-            rule.table = None;
+        let has_mark = (EGRESS ^ mark) & mask == 0;
+        let has_only_mark = is_understood && rule.source.is_none();
+        rule.can_match &= rule.table != Some(LOCAL_TABLE)
+            && if is_inverted { !has_mark || !has_only_mark } else { has_mark };
+        if !rule.can_match || !is_understood || is_inverted && !has_only_mark {
+            (rule.table, rule.source) = (None, rule.source.filter(|_| !is_inverted));
         }
         rule
+    }
+
+    fn reach(&self, links: &[Interface], routes: &[HostRoute]) -> RuleReach {
+        let mut subnets = links.iter().flat_map(|link| &link.addresses).map(InterfaceAddress::network);
+        let is_default =
+            |route: &HostRoute| Some(route.table) == self.table && route.destination.length() == 0;
+        if !self.can_match || self.source.is_some_and(|source| subnets.any(|subnet| subnet.covers(&source))) {
+            RuleReach::None
+        } else if self.source.is_none() && self.shortest_prefix == 0 && routes.iter().any(is_default) {
+            RuleReach::All
+        } else {
+            RuleReach::Some
+        }
     }
 }
 

@@ -276,7 +276,7 @@ impl Kernel {
         let netns = self.netns.as_ref().map(AsFd::as_fd);
         // A link of the same name may be a new one.
         self.watch.forget_all(|key| matches!(key, SysctlKey::AcceptRa(_)));
-        let keep = || advertisements::keep(&self.settings, will_forward);
+        let keep = || advertisements::keep(&self.settings, &self.host_network.links, will_forward);
         let watch = |keys: Vec<SysctlKey>| {
             keys.iter().for_each(|key| self.watch.add(netns, self.settings.folder(), key));
         };

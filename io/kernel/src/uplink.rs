@@ -39,7 +39,6 @@ impl Kernel {
         };
         let mut snapshot = NetworkSnapshot::read(&mut self.requests, &self.links)?;
         self.resolve_next_hops(&mut snapshot);
-        self.keep_advertisements(false);
         if let Some(current) = current {
             snapshot.current.clone_from(&current.addresses);
         }
@@ -88,6 +87,7 @@ impl Kernel {
         let mut outward = bridges.clone();
         outward.extend(found.iter().filter_map(|found| Some(snapshot.link(found.link)?.name.clone())));
         self.host_network = host_network::read(&mut self.requests, &snapshot.links, &outward)?;
+        self.keep_advertisements(false);
         let mut names = snapshot.links.iter().map(|link| &link.name).chain(&snapshot.down);
         let has_docker_bridge =
             names.any(|name| tartan_dataplane::firewall::is_docker_bridge(name.as_str().as_bytes()));

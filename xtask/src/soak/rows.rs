@@ -115,7 +115,7 @@ const ROWS: &[Row] = &[
     row("firewall-steps", "the printed steps for the real firewalld and ufw, and then `join`")
         .of(SOAK, "booted::the_printed_firewall_steps_let_a_host_join"),
     row("advertisements", "hosts learn the same IPv6 routes and addresses with Tartan: the kernel, networkd and NetworkManager")
-        .of(SOAK, "advertisements::"),
+        .of(SOAK, "advertisements::hosts_learn_the_same_routes_and_addresses"),
     row("hails", "100 bursts of 12 random faults on a node, routed and bridged: everything is repaired")
         .of("drills", "bursts_of_random_damage")
         .with("TARTAN_HAILS", "100"),

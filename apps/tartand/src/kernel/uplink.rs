@@ -42,6 +42,7 @@ impl<K: NodeKernel> KernelSync<K> {
         }
         if let Some(kernel) = self.kernel.real() {
             let mut host = kernel.host_network().clone();
+            host.keep_sources_of(state.world().local.host());
             self.released.update(state.world().local.host(), &mut host, now);
             if host != *state.world().local.host() {
                 state.apply(Update::Host(host));

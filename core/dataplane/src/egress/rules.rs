@@ -87,7 +87,10 @@ fn classify(f: Family) -> Vec<Rule> {
     vec![
         vec![InDirection(Reply), RETURN],
         vec![EXEMPT[f].contains([Destination(f); 2]), RETURN],
-        vec![NODES[f].contains([Destination(f)]), RETURN],
+        vec![NODES[f].contains([Destination(f)]), is_local(Source(f), f), RETURN],
+        // Another node has steered a packet with one hop left, because it does not know that address yet.
+        vec![NODES[f].contains([Destination(f)]), is_not(HopLimit(f), &[ONE_HOP]), RETURN],
+        vec![NODES[f].contains([Destination(f)]), IsDnat, RETURN],
         vec![Statement::ToThisHost, RETURN],
         vec![is_local(Source(f), f), DESTINATIONS[f].lacks([Source(f), Destination(f)]), goto("unselected")],
         // Another node's pod has connected to a Service on this node. Its own node did not steer the connection.

@@ -3,9 +3,11 @@
 use std::net::IpAddr;
 
 use tartan_model::{Names, Node};
+use tartan_objects::calico::IpPool;
 use tartan_objects::egress::EgressGateway;
+use tartan_services::Infrastructure;
 
-use crate::services::node::{infrastructure, service_ranges};
+use crate::services::node::service_ranges;
 use crate::{World, addresses};
 
 /// Returns true if an address is on a node's interface, or is moving from one node to another.
@@ -17,17 +19,20 @@ pub(super) fn is_on_a_node(world: &World, address: IpAddr) -> bool {
 /// Describes why an object cannot have one of its addresses. `others` are the objects whose addresses are taken.
 pub(crate) fn address_conflict<'a>(
     world: &World,
+    known: &Infrastructure,
     object: &EgressGateway,
     others: impl Iterator<Item = &'a EgressGateway> + Clone,
 ) -> Option<String> {
     for address in object.spec.addresses.iter().copied() {
         let other = others.clone().find(|other| other.spec.addresses.contains(&address));
         let other = other.map(|other| format!("EgressGateway {}", other.metadata.name));
-        if let Some(owner) = other.or_else(|| owner_of(world, address)) {
+        if let Some(owner) =
+            other.or_else(|| owner_of(world, address)).or_else(|| older_service(world, object, address))
+        {
             return Some(format!("the address {address} belongs to {owner}; choose an unused address"));
         }
         if !is_on_a_node(world, address) {
-            if let Some(kind) = infrastructure(world).forbids(address) {
+            if let Some(kind) = known.forbids(address) {
                 return Some(format!("{address} is {kind}; choose an unused address"));
             }
             continue;
@@ -45,6 +50,24 @@ pub(crate) fn address_conflict<'a>(
         }
     }
     None
+}
+
+/// Returns true if a pool for load balancers contains an address.
+pub(super) fn is_in_pool(world: &World, address: IpAddr) -> bool {
+    world
+        .objects
+        .all::<IpPool>()
+        .filter_map(|pool| pool.spec.load_balancer_range())
+        .any(|range| range.contains(address))
+}
+
+/// Names a Service that had an address from a pool before Kubernetes stored the object. Other stores refuse such an object.
+fn older_service(world: &World, object: &EgressGateway, address: IpAddr) -> Option<String> {
+    let created = object.metadata.annotations.created.as_ref().filter(|_| is_in_pool(world, address))?;
+    let mut services = world.services.proxy().catalog().services();
+    let service = services
+        .find(|it| it.created < *created && it.load_balancer_addresses().any(|own| own == address))?;
+    Some(format!("Service {}", service.name))
 }
 
 fn owner_of(world: &World, address: IpAddr) -> Option<String> {

@@ -8,8 +8,9 @@ use tartan_dataplane::services::stable_hash;
 use tartan_model::{Cidr, Family, InterfaceAddress, Name, Names, Node, NodeId, SourceRoute};
 use tartan_objects::egress::{EgressGateway, EgressGatewaySpec};
 
-use super::conflicts::{address_conflict, is_on_a_node};
+use super::conflicts::{address_conflict, is_in_pool, is_on_a_node};
 use crate::networks::egress::egress_rules;
+use crate::services::node::infrastructure;
 use crate::{World, bgp};
 
 /// Maximum number of candidates of one gateway. Each has the rules for all its pods, and sends beacons to the others.
@@ -76,12 +77,14 @@ impl Gateway {
         {
             return None;
         }
+        let routes = node.interfaces.routes();
+        let towards =
+            |range: Cidr| routes.iter().find(|(to, _)| to.contains(range.last())).map(|(_, link)| *link);
         for (range, source) in self.sources_on(node) {
             for link in links.clone() {
                 for SourceRoute { to, .. } in link.source_routes.iter().filter(|it| it.from.contains(source))
                 {
-                    let usual =
-                        to.intersection(range).and_then(|common| node.interfaces.towards(common.last()));
+                    let usual = to.intersection(range).and_then(towards);
                     if to.overlaps(&range) && usual.is_none_or(|usual| usual.name != link.name) {
                         return Some(format!(
                             "on node {}, the routing rule for {source} does not apply, because packets are routed before they \
@@ -91,7 +94,7 @@ impl Gateway {
                     }
                 }
             }
-            if let Some(link) = node.interfaces.towards(range.last())
+            if let Some(link) = towards(range)
                 && !link.is_ethernet
                 && !link.has(source)
                 && link.subnets().all(|own| !own.network().contains(source))
@@ -126,6 +129,8 @@ fn merged(ranges: Vec<(Cidr, IpAddr)>) -> Vec<(Cidr, IpAddr)> {
 pub(super) struct Catalog {
     pub(super) gateways: Vec<Gateway>,
     pub(super) pools: Vec<Cidr>,
+    /// True if a gateway has an address that a Service could have too.
+    pub(super) depends_on_services: bool,
     /// The nodes that still run flannel or Calico, and so ignore the objects.
     pub(super) unmigrated_nodes: Option<Names>,
 }
@@ -143,6 +148,7 @@ impl Catalog {
             }
         }
         let objects: Vec<&EgressGateway> = world.objects.all().collect();
+        let known = infrastructure(world);
         let mut gateways = Vec::new();
         for object in &objects {
             let selector = object.spec.node_selector.as_ref();
@@ -150,12 +156,17 @@ impl Catalog {
             // Only Kubernetes stores two objects with one address. The older one keeps it.
             let age =
                 |it: &EgressGateway| (it.metadata.annotations.created.clone(), it.metadata.name.clone());
-            let conflict =
-                address_conflict(world, object, objects.iter().copied().filter(|it| age(it) < age(object)));
+            let conflict = address_conflict(
+                world,
+                &known,
+                object,
+                objects.iter().copied().filter(|it| age(it) < age(object)),
+            );
             gateways.push(gateway(world, &own, object, selected.map(|(node, _)| *node).collect(), conflict));
         }
         Catalog {
             gateways,
+            depends_on_services: known.egress.iter().any(|address| is_in_pool(world, *address)),
             pools: egress_rules(world).unwrap_or_default().pods,
             unmigrated_nodes: if unmigrated.is_empty() { None } else { Some(Names::of(unmigrated)) },
         }

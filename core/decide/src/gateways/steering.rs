@@ -8,7 +8,9 @@ use tartan_dataplane::egress::{self, DIRECT_GATEWAYS, FLOATING, NODES, TABLE};
 use tartan_dataplane::reserved::{REPLY_TABLES, ROUTING, metric};
 use tartan_dataplane::services::stable_hash;
 use tartan_dataplane::{Route, RouteTable, Row, RulePriority, Sysctl, SysctlKey};
-use tartan_model::{Cidr, Endpoint, Family, IfName, Mac, Name, Names, NetworkName, Node, NodeId, Path};
+use tartan_model::{
+    Cidr, Endpoint, Family, ForeignRule, IfName, Mac, Name, Names, NetworkName, Node, NodeId, Path, RuleReach,
+};
 
 use super::class::Class;
 use super::objects::{Gateway, subnet_of};
@@ -29,6 +31,8 @@ pub(crate) struct Steering {
     pub(crate) announced: BTreeSet<IpAddr>,
     /// The reason why a gateway's active node cannot be reached in a family.
     pub(crate) obstacles: BTreeMap<(Name, Family), String>,
+    /// The reason why some of a gateway's packets may not reach its active node.
+    pub(crate) doubts: BTreeMap<Name, String>,
 }
 
 impl Steering {
@@ -180,25 +184,28 @@ impl<'a> Builder<'a> {
         let names = class.gateways(self.world.gateways.all()).map(|(gateway, _)| gateway.name.as_str());
         let purpose =
             if is_single { node.bytes().to_vec() } else { names.collect::<Vec<_>>().join(" ").into() };
-        let (first, table) = match (
-            RulePriority::before(&self.world.local.host().rules, family),
-            self.table_for(purpose, network),
-        ) {
-            (Ok(first), Some(table)) => (first, table),
-            (Err(priority), _) => {
-                let reason = format!(
-                    "another program's routing rule {priority} takes the packets; give it a priority above 10"
-                );
-                return self.give_up(&legs, family, &reason);
-            }
-            (_, None) => {
-                return self.give_up(
-                    &legs,
-                    family,
-                    "this node's pods use more than 96 gateway nodes and combinations",
-                );
-            }
+        let Some(table) = self.table_for(purpose, network) else {
+            self.add_obstacles(
+                &legs,
+                family,
+                "this node's pods use more than 96 gateway nodes and combinations",
+            );
+            return None;
         };
+        let rules = &self.world.local.host().rules;
+        let first = RulePriority::before(rules, family);
+        if let Some(ForeignRule { priority, reach, .. }) = first.overridden_by(rules, family) {
+            let reason = format!(
+                "another program's routing rule {priority} takes precedence; give it a priority above 10"
+            );
+            if *reach == RuleReach::All {
+                self.add_obstacles(&legs, family, &reason);
+            } else {
+                self.steering
+                    .doubts
+                    .extend(legs.iter().map(|leg| (leg.gateway.name.clone(), reason.clone())));
+            }
+        }
         let mut nodes = Vec::new();
         for Leg { node, ranges, route, path, .. } in legs {
             let ranges = if is_single { [Cidr::everything(family)].into() } else { ranges };
@@ -235,11 +242,10 @@ impl<'a> Builder<'a> {
         None
     }
 
-    fn give_up(&mut self, legs: &[Leg<'_>], family: Family, reason: &str) -> Option<Plan> {
+    fn add_obstacles(&mut self, legs: &[Leg<'_>], family: Family, reason: &str) {
         for leg in legs {
             self.add_obstacle(leg.gateway, leg.node, family, reason);
         }
-        None
     }
 
     fn add_obstacle(&mut self, gateway: &Gateway, node: NodeId, family: Family, reason: &str) {
@@ -309,7 +315,7 @@ impl<'a> Builder<'a> {
                     super::choice::has_local_pods(world, gateway),
                 ));
             }
-            for reason in gateway.warnings.iter().cloned() {
+            for reason in gateway.warnings.iter().chain(self.steering.doubts.get(&gateway.name)).cloned() {
                 conditions.push(Condition::GatewayWarning { gateway: name(), reason });
             }
         }

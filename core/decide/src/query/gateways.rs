@@ -235,9 +235,10 @@ pub fn gateway_conflict(world: &World, proposed: &[EgressGateway], ranges: &[Cid
             ));
         }
     }
+    let known = super::infrastructure(world);
     for (index, object) in proposed.iter().enumerate() {
         let others = kept.iter().copied().chain(proposed.iter().take(index));
-        if let Some(conflict) = address_conflict(world, object, others)
+        if let Some(conflict) = address_conflict(world, &known, object, others)
             .or_else(|| service_conflicts(world, [object]).into_values().next())
         {
             return Some(format!("EgressGateway {}: {conflict}", object.metadata.name));

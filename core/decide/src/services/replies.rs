@@ -16,7 +16,7 @@ pub(crate) struct ReplyRouting {
     /// The interfaces that did not get a slot.
     pub(crate) surplus: Vec<IfName>,
     pub(super) rows: Vec<Row>,
-    /// The interface of the only BGP router in each family.
+    /// The interface that leads to all BGP routers of a family.
     bgp_links: Vec<(Family, IfName)>,
 }
 
@@ -32,24 +32,21 @@ impl ReplyRouting {
             };
             for family in Family::ALL.into_iter().filter(has_other_link) {
                 let mut pools = pools.iter().filter(|pool| pool.range.family() == family).peekable();
-                let bgp_router = pools.peek().and_then(|_| only_bgp_router(world, link, family));
+                let has_bgp = pools.peek().is_some() && has_all_bgp_routers(world, link, family);
                 let announces = |pool: &LoadBalancerPool| {
                     let parts = link.subnets().filter_map(|own| own.network().intersection(pool.range));
                     parts
                         .chain([pool.range])
                         .any(|part| link_for(world, pool, part).is_some_and(|it| *it.0 == link.name))
                 };
-                if bgp_router.is_none() && !pools.any(announces) {
+                let Some(router) = host.routers.get(&(link.name.clone(), family)).copied() else { continue };
+                if !has_bgp && !pools.any(announces) {
                     continue;
                 }
-                let Some(router) = host.routers.get(&(link.name.clone(), family)).copied().or(bgp_router)
-                else {
-                    continue;
-                };
                 let clients = routed_elsewhere(world, link, family, pod_ranges);
                 if !clients.is_empty() {
                     routing.add(world, &link.name, router, &clients);
-                    routing.bgp_links.extend(bgp_router.map(|_| (family, link.name.clone())));
+                    routing.bgp_links.extend(has_bgp.then(|| (family, link.name.clone())));
                 }
             }
         }
@@ -63,8 +60,7 @@ impl ReplyRouting {
             }
             self.links.push(link.clone());
         }
-        let first = RulePriority::before(&world.local.host().rules, Family::of(router))
-            .unwrap_or(RulePriority::USUAL);
+        let first = RulePriority::before(&world.local.host().rules, Family::of(router));
         self.rows.extend(replies::routes(self.links.len() - 1, clients, link, router, first));
     }
 
@@ -80,12 +76,12 @@ impl ReplyRouting {
     }
 }
 
-/// Returns the BGP router on a link, if the node has no other. With several, any of them may send a request, or have failed.
-fn only_bgp_router(world: &World, link: &Interface, family: Family) -> Option<IpAddr> {
-    let routers = bgp::routers_of(world, &world.local.node()?);
-    let mut routers = routers.into_iter().filter(|router| router.is_none_or(|it| Family::of(it) == family));
-    let router = routers.next().flatten().filter(|_| routers.next().is_none())?;
-    link.subnets().any(|own| own.network().contains(router)).then_some(router)
+/// Returns true if the node has BGP routers in a family, and all of them are on one link.
+fn has_all_bgp_routers(world: &World, link: &Interface, family: Family) -> bool {
+    let mut routers = world.local.node().map(|node| bgp::routers_of(world, &node)).unwrap_or_default();
+    routers.retain(|router| router.is_none_or(|it| Family::of(it) == family));
+    let is_on_link = |router: IpAddr| link.subnets().any(|own| own.network().contains(router));
+    !routers.is_empty() && routers.into_iter().all(|router| router.is_some_and(is_on_link))
 }
 
 /// Returns the possible clients to which the host has no route through this link. Pods, other programs' guests and the hosts
@@ -98,7 +94,7 @@ fn routed_elsewhere(world: &World, link: &Interface, family: Family, pod_ranges:
         // A VPN client replaces the default route with that route's halves.
         ranges.push((range, through.name != link.name && (through.is_ethernet || range.length() <= 1)));
     }
-    // Tartan's own BGP speaker may have learned the default route, and then the link's router has announced it.
+    // The link's default route may be in another table than the main one.
     ranges.push((Cidr::everything(family), true));
     ranges.retain(|(range, _)| range.family() == family);
     Cidr::aggregate(

@@ -299,7 +299,8 @@ fn a_load_balancer_without_endpoints_is_not_announced() {
     {
         let pool = object("IPPool", "lb", &format!("cidr: '{range}', allowedUses: [LoadBalancer]"));
         let mut world = world(1, &[pool]);
-        let metadata = serde_json::json!({"name": "web", "namespace": "shop"});
+        let labels = serde_json::json!({"kubernetes.io/service-name": "web"});
+        let metadata = serde_json::json!({"name": "web", "namespace": "shop", "labels": labels});
         let status = serde_json::json!({"loadBalancer": {"ingress": [{"ip": external}]}});
         let service =
             serde_json::json!({"metadata": metadata, "spec": {"type": "LoadBalancer"}, "status": status});

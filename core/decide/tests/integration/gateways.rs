@@ -159,3 +159,31 @@ fn the_older_gateway_keeps_an_address() {
         assert!(query::gateway_conflict(&before, &[], &range).is_some(), "a new pool of pods would stop it");
     }
 }
+
+#[test]
+fn a_service_of_kubernetes_keeps_its_address_from_a_newer_gateway() {
+    let pool = "{apiVersion: projectcalico.org/v3, kind: IPPool, metadata: {name: lb}, spec: {cidr: 172.30.200.0/24, allowedUses: [LoadBalancer]}}";
+    let mut gateway = gateway_of(&object("a", Some("addresses: [172.30.200.1]")));
+    gateway.metadata.annotations.created = Some("2026-02-01T00:00:00Z".into());
+    let objects = [parse("test", pool).unwrap().remove(0), Object::EgressGateway(gateway)];
+    let mut world = world_with(
+        objects.map(|it| Update::from_object(it).unwrap()).into_iter().chain([Update::ReportsOwnPods]),
+    );
+    for (created, is_refused) in [("2026-01-01T00:00:00Z", true), ("2026-03-01T00:00:00Z", false)] {
+        let service = serde_json::json!({
+            "metadata": {"name": "web", "namespace": "shop", "creationTimestamp": created},
+            "spec": {"type": "LoadBalancer"},
+            "status": {"loadBalancer": {"ingress": [{"ip": "172.30.200.1"}]}},
+        });
+        let service = Some(Arc::new(serde_json::from_value(service).unwrap()));
+        world
+            .apply(Update::Services(tartan_decide::ServiceUpdate::Service(
+                "shop/web".parse().unwrap(),
+                service,
+            )))
+            .unwrap();
+        world.finish_batch();
+        let conditions = format!("{:?}", world.decide(&Scope::Gateways).conditions);
+        assert_eq!(conditions.contains("belongs to Service shop/web"), is_refused, "{conditions}");
+    }
+}

@@ -279,7 +279,7 @@ fn packets_without_a_route_go_to_the_peer_for_their_source() {
     line.send(0, &[datagram("10.1.0.1", "198.51.100.2", b"x").read()]);
     line.send(0, &["10.1.0.1", "10.1.0.2"].map(|source| datagram(source, "192.0.2.2", b"x").read()));
     line.run(Duration::from_millis(10));
-    assert_eq!((line.nodes[1].received.len(), drops(&line, 0, DropReason::Unrouted)), (1, 1));
+    assert_eq!((line.nodes[1].received.len(), drops(&line, 0, DropReason::Unrouted)), (1, 2));
 }
 
 #[test]

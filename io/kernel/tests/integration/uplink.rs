@@ -170,7 +170,7 @@ fn uplink_is_chosen_by_name_pattern() {
 
 #[test]
 fn uplink_is_chosen_by_reachable_address() {
-    let mut network = network();
+    let network = network();
     let up0 = expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"]);
     let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"]);
     for (address, expected) in
@@ -185,13 +185,13 @@ fn uplink_is_chosen_by_reachable_address() {
         no_uplink_reason(&network, "can-reach=192.0.2.7"),
         NoUplink::Own("192.0.2.7".parse().unwrap())
     );
-    // With `can-reach`, a new route to the target address is reported as an underlay change, but other routes are not.
+    // With `can-reach`, a routing daemon's route is reported as an underlay change only if it leads to the target.
     let mut kernel = network.node.kernel();
     assert!(kernel.uplink(&far.parse().unwrap(), None, None).unwrap().is_err());
     kernel.read(&[]).unwrap();
-    network.rtnl.add_route(Some("203.0.114.0/24".parse().unwrap()), "198.51.100.7".parse().unwrap()).unwrap();
+    shell(&network.node, "ip route add 203.0.114.0/24 via 198.51.100.7 protocol bird");
     assert!(!kernel.poll_events().underlay);
-    network.rtnl.add_route(Some("203.0.113.0/24".parse().unwrap()), "198.51.100.7".parse().unwrap()).unwrap();
+    shell(&network.node, "ip route add 203.0.113.0/24 via 198.51.100.7 protocol bird");
     assert!(kernel.poll_events().underlay);
     assert_eq!(kernel.uplink(&far.parse().unwrap(), None, None).unwrap().unwrap().name, ifname("up1"));
 }
@@ -338,4 +338,33 @@ fn neighbors_learn_the_nodes_mac_address_and_each_new_one() {
         }
     };
     netns::run_in(node.fd(), run).unwrap();
+}
+
+#[test]
+fn the_host_network_has_floating_addresses_and_no_guests() {
+    let network = network();
+    let script = "ip link add docker0 up type bridge; ip address add 172.17.0.1/16 dev docker0
+        ip link add kube-ipvs0 up type veth peer name veth1; ip address add 10.96.0.1/32 dev kube-ipvs0
+        ip address add 198.51.100.9/32 dev up1; ip address add 2001:db8:1::2/64 dev up1 nodad preferred_lft 0
+        ip route add default via 192.0.2.254; ip route add default via 198.51.100.254 metric 9
+        ip route add 10.0.0.0/8 via 192.0.2.254; ip route add 10.0.0.0/7 via 198.51.100.254 table 7; ip rule add lookup 7";
+    shell(&network.node, script);
+    let mut kernel = network.node.kernel();
+    kernel.uplink(&UplinkChoice::DefaultRoute, None, None).unwrap().unwrap();
+    let interfaces = kernel.host_network().published();
+    let names: Vec<&str> = interfaces.links.iter().map(|link| link.name.as_str()).collect();
+    assert_eq!(names, ["up0", "up1"]);
+    let addresses: Vec<String> =
+        interfaces.links[1].addresses.iter().map(|it| it.address().to_string()).collect();
+    assert_eq!(
+        addresses,
+        ["198.51.100.1", "2001:db8:1::1", "2001:db8:1::9", "198.51.100.9", "2001:db8:1::2"]
+    );
+    for (destination, link) in [("203.0.113.1", "up0"), ("10.1.2.3", "up1"), ("2001:db8:1::77", "up1")] {
+        assert_eq!(
+            interfaces.towards(destination.parse().unwrap()).unwrap().name,
+            ifname(link),
+            "{destination}"
+        );
+    }
 }

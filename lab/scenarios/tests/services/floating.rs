@@ -117,7 +117,7 @@ fn a_cluster_ip_outside_the_ranges_is_refused_and_a_stored_one_takes_only_its_po
     let refused = with_file(&lab, &["apply", "-f"], &service);
     assert!(refused.code == 2 && refused.stderr.contains("serviceRanges"), "{refused:?}");
 
-    let mut network = lab.ask("n1", &["get", "clusternetwork", "default"]);
+    let mut network = lab.ask("n1", &["get", "clusternetwork", "default"])[0].take();
     let original = network.to_string();
     network["spec"]["serviceRanges"] = json!(["192.0.2.0/24", "2001:db8:ffff::/112"]);
     apply(&lab, &network.to_string());

@@ -141,7 +141,8 @@ fn route_replies(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Opti
     }
     let name = departure(world, trace.flow.client, trace.flow.server)?.gateway;
     let gateway = world.gateways.all().iter().find(|gateway| gateway.name == *name)?;
-    Some(Finding::Hint(format!("EgressGateway {name}: {}", gateway.warnings.first()?)))
+    let warning = gateway.warnings.first().or(world.gateways.steering().doubts.get(name))?;
+    Some(Finding::Hint(format!("EgressGateway {name}: {warning}")))
 }
 
 /// The sleeve, WireGuard, Open vSwitch, IPsec without VXLAN and connections to the node itself always take the kernel's path.

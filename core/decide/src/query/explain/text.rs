@@ -100,6 +100,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
         name: trace.name.clone(),
         lookup,
         egress_address,
+        masquerade_address: masqueraded.copied(),
         verdict: if trace.is_denied() { Verdict::Deny } else { Verdict::Allow },
         direction: decisive.map(|step| step.direction),
         rule: decisive.map(|step| rule_name(world, &step.policy, step.rule)),

@@ -17,6 +17,11 @@ for family in -4 -6; do
   ip $family rule add table main suppress_prefixlength 0
 done";
 
+/// A VPN that takes only some destinations.
+const SPLIT_VPN: &str = "ip tuntap add tun0 mode tun; ip link set tun0 up
+for range in 192.0.2.0/24 2001:db8:ffff::/64; do ip route add $range dev tun0 table 100; done
+ip rule add priority 100 to 192.0.2.0/24 lookup 100; ip -6 rule add priority 100 to 2001:db8:ffff::/64 lookup 100";
+
 fn check(options: &str) {
     let testbed = Testbed::with_pods(options);
     let [_, pay3, other] = testbed.pods();
@@ -32,6 +37,10 @@ fn check(options: &str) {
     testbed.wait_for_sources(&pay3, FLOATING);
     assert_eq!(Family::ALL.map(|family| source_of(&other, family)), [None; 2]);
 
+    testbed.shell("n3", SPLIT_VPN);
+    testbed.wait_for_sources(&pay3, FLOATING);
+    testbed.shell("n3", "ip rule delete priority 100; ip -6 rule delete priority 100");
+
     testbed.shell("n3", VPN);
     testbed.wait_for_sources(&pay3, FLOATING);
     assert!(
@@ -44,10 +53,10 @@ fn check(options: &str) {
         "n3",
         "for family in -4 -6; do ip $family rule add priority 1 table main suppress_prefixlength 0; done",
     );
-    testbed.wait_for_status("n3", "routing rule 1 takes the packets", true);
+    testbed.wait_for_status("n3", "routing rule 2 takes precedence", true);
     for family in Family::ALL {
         let explained = testbed.explain(family);
-        assert!(explained.code == 1 && explained.stdout.contains("routing rule 1"), "{explained:?}");
+        assert!(explained.code == 1 && explained.stdout.contains("routing rule 2"), "{explained:?}");
         assert_eq!(source_of(&pay3, family), None);
     }
 }

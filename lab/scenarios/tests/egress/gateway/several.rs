@@ -133,12 +133,8 @@ fn check(testbed: &Testbed, gateways: &[Gateway], context: &str) {
                     "{context}: {pod} to {server}: {seen:?}, not {allowed:?}\n{objects:#?}\n{explained:?}"
                 );
                 assert!(seen.is_none_or(|source| allowed.contains(&source)), "{report}");
-                let explanation = explained.json();
-                let is_named = match (gateway, seen) {
-                    (Some(_), _) => explanation["egress_address"] == json!(seen),
-                    (None, Some(source)) => explanation["reason"].to_string().contains(&source.to_string()),
-                    (None, None) => false,
-                };
+                let key = if gateway.is_some() { "egress_address" } else { "masquerade_address" };
+                let is_named = explained.json()[key] == json!(seen);
                 is_named && seen.is_none() == allowed.is_empty() && (explained.code == 0) == seen.is_some()
             });
             assert!(agrees, "{report}");

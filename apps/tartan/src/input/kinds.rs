@@ -147,6 +147,10 @@ mod tests {
         let advice = |version: &str, kind: &str| replacement(Some(version), kind);
         assert_eq!(advice("policy.networking.k8s.io/v1alpha1", "BaselineAdminNetworkPolicy"), None);
         assert_eq!(advice("cilium.io/v2", "CiliumClusterwideNetworkPolicy"), Some(USE_POLICY));
+        assert!(
+            advice("cilium.io/v2", "CiliumEgressGatewayPolicy")
+                .is_some_and(|it| it.contains("an EgressGateway"))
+        );
         assert_eq!(advice("extensions/v1beta1", "NetworkPolicy"), Some(USE_POLICY));
         assert_eq!(advice("networking.k8s.io/v1", "NetworkPolicy"), None);
         assert_eq!(advice("apps/v1", "Deployment"), None);

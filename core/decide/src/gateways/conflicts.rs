@@ -11,7 +11,7 @@ use crate::services::node::service_ranges;
 use crate::{World, addresses};
 
 /// Returns true if an address is on a node's interface, or is moving from one node to another.
-pub(super) fn is_on_a_node(world: &World, address: IpAddr) -> bool {
+pub(crate) fn is_on_a_node(world: &World, address: IpAddr) -> bool {
     let node = addresses::node_with_address(world, address).and_then(|node| addresses::node(world, node));
     node.is_some_and(|node| node.holds(address) || node.interfaces.released.contains(&address))
 }

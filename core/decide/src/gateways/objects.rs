@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_dataplane::services::stable_hash;
-use tartan_model::{Cidr, Family, InterfaceAddress, Name, Names, Node, NodeId, SourceRoute};
+use tartan_model::{Cidr, Family, Interface, InterfaceAddress, Name, Names, Node, NodeId, SourceRoute};
 use tartan_objects::egress::{EgressGateway, EgressGatewaySpec};
 
 use super::conflicts::{address_conflict, is_in_pool, is_on_a_node};
@@ -71,10 +71,7 @@ impl Gateway {
     /// Describes a route of a candidate that takes the packets to an interface to which their source does not belong.
     fn misrouting(&self, node: &Node) -> Option<String> {
         let links = node.interfaces.links.iter();
-        if links
-            .clone()
-            .all(|link| link.source_routes.is_empty() && (link.is_ethernet || link.routes.is_empty()))
-        {
+        if links.len() < 2 {
             return None;
         }
         let routes = node.interfaces.routes();
@@ -94,16 +91,15 @@ impl Gateway {
                     }
                 }
             }
-            if let Some(link) = towards(range)
-                && !link.is_ethernet
-                && !link.has(source)
-                && link.subnets().all(|own| !own.network().contains(source))
-                && (subnet_of(node, source).is_some() || node.holds(source))
+            let has_source = |link: &&Interface| {
+                link.has(source) || link.subnets().any(|own| own.network().contains(source))
+            };
+            if let Some(link) = towards(range).filter(|link| !has_source(link))
+                && let Some(home) = links.clone().filter(|link| link.is_ethernet).find(has_source)
             {
                 return Some(format!(
-                    "node {} routes {range} through {}, whose other end may drop the source {source}; change the route or \
-                     the gateway's destinations",
-                    node.name, link.name
+                    "node {} routes {range} through {}, where the source {source} may be dropped; route it through {}",
+                    node.name, link.name, home.name
                 ));
             }
         }

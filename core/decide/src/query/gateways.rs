@@ -14,7 +14,7 @@ use tartan_services::election::{Ballot, Seat, Seats};
 use super::announcements::LinkAddress;
 use crate::gateways::choice::has_local_pods;
 use crate::gateways::class::Class;
-use crate::gateways::conflicts::address_conflict;
+use crate::gateways::conflicts::{address_conflict, is_on_a_node};
 use crate::gateways::objects::{Gateway, subnet_of};
 use crate::gateways::selection;
 use crate::{Condition, Phase, World, addresses, bgp};
@@ -262,7 +262,8 @@ fn service_conflicts<'a>(
 ) -> BTreeMap<&'a Name, String> {
     let mut owners = BTreeMap::new();
     for object in objects {
-        owners.extend(object.spec.addresses.iter().map(|address| (*address, &object.metadata.name)));
+        let floating = object.spec.addresses.iter().filter(|address| !is_on_a_node(world, **address));
+        owners.extend(floating.map(|address| (*address, &object.metadata.name)));
     }
     let mut conflicts = BTreeMap::new();
     if owners.is_empty() {

@@ -8,7 +8,7 @@ use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::{Direction, FailsafeRule, PolicyRow, Stage};
 use tartan_decide::{Choice, Scope, Update, World, lower, query};
-use tartan_model::{IfName, ProtocolNumber, Severity};
+use tartan_model::{IfName, Interface, ProtocolNumber, Severity};
 use tartan_objects::object::{Object, parse};
 
 use crate::generators::{THIS, block, id, name, node, sample_network, uplink, world};
@@ -382,4 +382,49 @@ fn a_store_without_credentials_is_guarded_on_all_addresses_of_its_node() {
     };
     assert_eq!(guards(Vec::new()), 0);
     assert_eq!(guards(vec![Update::StoreIsOpen]), 4, "two ports on two addresses");
+}
+
+#[test]
+fn explain_uses_each_nodes_own_interface_names() {
+    let mut peer = node(2, &[4, 6]);
+    let second = ["198.51.100.2/24", "2001:db8:5::2/64"].map(|address| address.parse().unwrap());
+    let links = [("ens3", peer.addresses.clone()), ("eth0", second.into())];
+    peer.interfaces.links = links.map(|(name, own)| Interface::new(name.parse().unwrap(), true, own)).into();
+    let [first, second] =
+        [&peer.addresses[..], &second].map(|own| Vec::from_iter(own.iter().map(|it| it.address())));
+    for (link, denied, allowed) in [("ens3", &first, &second), ("eth0", &second, &first)] {
+        let host = object("HostEndpoint", "single", &format!("node: n2, interfaceName: {link}"));
+        let world = cluster([Update::Node(id(2), Some(peer.clone())), host]);
+        for (servers, expected) in [(denied, Verdict::Deny), (allowed, Verdict::Allow)] {
+            for (client, server) in ["192.0.2.7", "2001:db8:9::7"].into_iter().zip(servers) {
+                let explained = explain(&world, client, &server.to_string(), (6, 80));
+                assert_eq!(explained.verdict, expected, "{link}: {server}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_node_with_two_source_addresses_is_analyzed_with_both() {
+    let mut network = sample_network(0, 0, "preset: canal, paths: [direct, vxlan]");
+    network.node_source_address = tartan_objects::network::NodeSourceAddress::Uplink;
+    let mut world = cluster([
+        Update::Network(name(0), Some(network)),
+        Update::Endpoint(
+            id(2),
+            crate::generators::key(1),
+            Some(crate::generators::published_endpoint(1, 0, 2)),
+        ),
+        object("GlobalNetworkPolicy", "tcp", "ingress: [{action: Allow, protocol: TCP}]"),
+    ]);
+    let has_second = |world: &World| {
+        format!("{:?}", query::allowed_connections(world, None).unwrap()).contains("node:n1 (")
+    };
+    assert!(!has_second(&world));
+    let far = tartan_model::Node { addresses: vec!["203.0.113.3/24".parse().unwrap()], ..node(3, &[4]) };
+    apply_batch(
+        &mut world,
+        [Update::Node(id(3), Some(far)), Update::Block(name(0), block(0, 4, 3), Some(id(3)))],
+    );
+    assert!(has_second(&world));
 }

@@ -1,12 +1,17 @@
 //! A load balancer's replies leave by the interface on which the request has arrived.
 
-use serde_json::json;
+use std::net::SocketAddr;
 
-use crate::testbed::{NODES, add_pools, add_web, shell, up, wait_for_pods};
+use serde_json::json;
+use tartan_scenarios::calls::pods_at;
+use tartan_scenarios::gateways::{serve_sources, source_seen};
+use tartan_scenarios::wait_until;
+
+use crate::testbed::{NODES, TIMEOUT, add_pools, add_web, shell, up, wait_for_pods};
 
 /// Makes the router drop packets that arrive on another link than the one to their source.
 const STRICT: &str = "nft 'table inet strict { chain c { type filter hook prerouting priority 0;
-    tcp sport 80 fib saddr . iif oif missing drop; }; }'";
+    tcp sport { 80, 81 } fib saddr . iif oif missing drop; }; }'";
 const ON_SECOND_LINK: [&str; 2] = ["172.29.200.0/24", "fd00:30:0:1::200:0/120"];
 
 #[test]
@@ -19,16 +24,12 @@ fn replies_pass_a_router_that_checks_sources() {
             add_web(&lab, &json!({"type": "LoadBalancer", "externalTrafficPolicy": policy})).external;
         let assert_answers = || {
             for target in &targets {
-                let answers = || tartan_scenarios::calls::pods_at(&lab.netns("outside"), *target);
+                let answers = || pods_at(&lab.netns("outside"), *target);
                 let is_pod = |name: &String| name.starts_with("web");
-                tartan_scenarios::wait_until(
-                    &format!("{preset}: {target} answers"),
-                    crate::testbed::TIMEOUT,
-                    || {
-                        let found = answers();
-                        !found.is_empty() && found.iter().all(is_pod)
-                    },
-                );
+                wait_until(&format!("{preset}: {target} answers"), TIMEOUT, || {
+                    let found = answers();
+                    !found.is_empty() && found.iter().all(is_pod)
+                });
             }
         };
         assert_answers();
@@ -36,7 +37,26 @@ fn replies_pass_a_router_that_checks_sources() {
             wait_for_pods(&lab, "default_client", *target, &["web1", "web2"]);
         }
 
-        // Requests now come through the first link, and the second one carries nothing.
+        // An endpoint with `hostNetwork` is a server of the node itself.
+        for node in NODES {
+            serve_sources(&lab.netns(node), 81);
+            shell(
+                &lab,
+                node,
+                "nft 'table inet own { chain c { type nat hook prerouting priority -100; tcp dport 81 redirect; }; }'",
+            );
+        }
+        for target in &targets {
+            let server = SocketAddr::new(target.ip(), 81);
+            assert!(source_seen(&lab.netns("outside"), server, TIMEOUT).is_some(), "{preset}: {server}");
+        }
+        shell(
+            &lab,
+            "n1",
+            "nft list table inet tartan.replies | sed '/flags owner/d; s/tartan.replies/copy/' | nft --check -f -",
+        );
+
+        // Requests now come through the first link.
         for (range, node) in ON_SECOND_LINK.into_iter().zip(["172.30.0.1", "fd00:30::1"]) {
             shell(&lab, "wire", &format!("ip route add {range} via {node}"));
         }

@@ -31,7 +31,9 @@ fn a_gateway_uses_a_second_interface() {
     testbed.shell("n1", &routes("add", "main"));
     let floating = ["172.29.200.1", "fd00:30:0:1::200:1"];
     for (addresses, expected) in [(&[][..], SECOND), (&floating, floating), (&SECOND, SECOND)] {
-        testbed.set_gateway(&["n1"], addresses);
+        let mut object = gateway(&["n1"], addresses);
+        object["spec"]["destinations"] = json!(["192.0.2.0/24", "2001:db8:ffff::/64"]);
+        apply(&testbed.lab, &object.to_string());
         testbed.wait_for_sources(&pay1, expected);
         testbed.wait_for_sources(&pay3, expected);
         for (family, address) in Family::ALL.into_iter().zip(expected) {
@@ -42,9 +44,11 @@ fn a_gateway_uses_a_second_interface() {
 
     testbed.shell("n1", &[routes("delete", "main"), routes("add", "101")].join("\n"));
     for (family, address) in Family::ALL.into_iter().zip(SECOND) {
+        testbed.set_gateway(&["n1"], &[address]);
         let rule = |verb| {
             format!("ip -{} rule {verb} from {address} lookup 101", if address.contains(':') { 6 } else { 4 })
         };
+        testbed.wait_for_status("n3", "route it through eth1", true);
         testbed.shell("n1", &rule("add"));
         let warning = format!("the routing rule for {address} does not apply");
         testbed.wait_for_status("n3", &warning, true);

@@ -1007,6 +1007,13 @@ spec:
                 items:
                   type: string
                   anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]
+              excludedDestinations:
+                description: The exceptions from `destinations`.
+                type: array
+                maxItems: 64
+                items:
+                  type: string
+                  anyOf: [{format: cidr}, {format: ipv4}, {format: ipv6}]
               nodeSelector:
                 description: Selects the nodes that may be the gateway. The default is all.
                 type: string

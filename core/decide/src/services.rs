@@ -236,7 +236,8 @@ impl Services {
         if !service.spec.is_externally_local() {
             // Another site may announce the same address, and can take over.
             let is_served = |address: &IpAddr| {
-                let mut endpoints = catalog.endpoints(name).filter(|it| it.readiness != Readiness::NotReady);
+                let mut endpoints =
+                    catalog.endpoints(name).filter(|it| it.readiness <= Readiness::Terminating);
                 endpoints.any(|endpoint| endpoint.address.is_ipv4() == address.is_ipv4())
             };
             exposed.anywhere.extend(service.load_balancer_addresses().filter(is_served));

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use tartan_vm::{Cache, Machine, Release};
 use tempfile::TempDir;
 
 use crate::package::{PACKAGE, pack};
-use crate::{Lock, Run, holds_within, lock, programs, wait_until};
+use crate::{Lock, Run, holds_within, lock, programs, run_command, wait_until};
 
 /// The script that sets up a host before its first boot. It needs the variables `NUMBER` and `SERVICES`.
 const PREPARE: &str = include_str!("booted_hosts/prepare.sh");
@@ -85,7 +86,7 @@ impl BootedHosts {
         let words = format!(
             "link add eth{number} address {mac} netns {host} type veth peer name {port} netns {switch}"
         );
-        crate::run("ip", words.split(' ')).ok();
+        run_command(Command::new("ip").args(words.split(' '))).ok();
         let script = format!(
             "ip link show br{number} || ip link add br{number} up type bridge mcast_snooping 0; ip link set {port} master br{number} up"
         );

@@ -143,12 +143,13 @@ pub fn complete_services(world: &World, objects: &mut [stored::Service], now_ms:
     for (object, created) in objects.iter_mut().zip(now_ms..).filter(|(it, _)| !it.spec.selector.is_empty()) {
         let name = object.metadata.object_name();
         // A copy of another Service must not inherit its age.
-        object.metadata.annotations.created = None;
+        let was_stored = object.metadata.annotations.created.take().is_some();
         let served = world.services.proxy().catalog().service(&name).map(|it| &it.spec.addresses);
         for address in
             object.spec.addresses.iter().filter(|it| served.is_none_or(|served| !served.contains(it)))
         {
-            if !ranges.iter().any(|range| range.contains(*address)) {
+            // A backup must be restored whole.
+            if !was_stored && !ranges.iter().any(|range| range.contains(*address)) {
                 return Err(format!(
                     "Service {name}: clusterIP {address} is outside the Service ranges ({}); omit it, or add its range to \
                      spec.serviceRanges of the ClusterNetwork",

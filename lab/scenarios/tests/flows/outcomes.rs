@@ -102,8 +102,10 @@ fn probes_and_reversed_connections_get_no_rule_and_published_ports_stay_open() {
          chain out {{ type nat hook postrouting priority srcnat - 1; tcp dport 8082 masquerade; }}; }}"
     );
     bed.lab.on_node("n1", &["nft", &rules]);
+    // The addresses of a runtime's bridge do not count as the node's.
+    bed.lab.on_node("n2", &["ip", "link", "add", "docker0", "up", "type", "bridge"]);
     let visit = |source: &str| {
-        bed.lab.on_node("n2", &["ip", "address", "add", source, "dev", "lo"]);
+        bed.lab.on_node("n2", &["ip", "address", "add", source, "dev", "docker0"]);
         bed.lab.on_node(
             "n1",
             &[

@@ -45,7 +45,7 @@ fn nftables_generation() -> u32 {
 }
 
 fn first_packets_pass(options: &str, rounds: u32) {
-    let lab = up(&format!("{options} --set services=true"));
+    let lab = up(&format!("{options} --set services=true --set serviceRanges=[10.96.0.0/16]"));
     add_pods(&lab, &["dns@n2"]);
     serve_names(&lab.netns("default_dns"), (lab.addresses("default/dns")[0], 5353).into());
     let ports = ["UDP", "TCP"]

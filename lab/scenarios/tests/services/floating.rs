@@ -124,6 +124,9 @@ fn a_cluster_ip_outside_the_ranges_is_refused_and_a_stored_one_takes_only_its_po
     apply(&lab, &service);
     apply(&lab, &original);
     apply(&lab, &service);
+    let backup = lab.ask("n1", &["get", "service", "web"])[0].to_string();
+    lab.verb("n1", &["delete", "service", "web"]).ok();
+    apply(&lab, &backup);
     serve_sources(&lab.netns("outside"), 22);
     for server in servers.map(|server| server.parse().unwrap()) {
         for client in ["n1", "default_client"] {

@@ -14,8 +14,8 @@ use tartan_scenarios::{Lab, wait_until_traced};
 
 /// The system calls to trace: those that start a program, and those that send a netlink request.
 const TRACED: &str = "trace=execve,execveat,fork,vfork,clone,clone3,sendto,sendmsg";
-/// Number of netlink dumps in one full read of the kernel state: links, and the addresses and routes of both families.
-const DUMPS_PER_READ: usize = 5;
+/// Number of netlink dumps in one search for the uplink: links, routing rules, and twice the addresses and routes of both families.
+const DUMPS_PER_READ: usize = 10;
 /// Number of times that the storm test creates and deletes a link.
 const CHANGES: usize = 100;
 

@@ -107,7 +107,7 @@ pub fn routes(slot: usize, clients: &[Cidr], link: &IfName, router: IpAddr, firs
     let table = REPLY_TABLES.clone().nth(slot).and_then(RouteTable::new);
     let Some((table, mark)) = table.zip(MARKS.get(slot).copied()) else { return Vec::new() };
     let family = Family::of(router);
-    // The first two keep rules that are added without a priority out of Tartan's range.
+    // Without `SkipUnmarked`, a new rule that has no priority would land inside Tartan's range.
     let rules = [
         RoutingRule::End(family, first),
         RoutingRule::SkipUnmarked(family, first),

@@ -11,7 +11,7 @@ use crate::replies::MARK_MASK;
 use crate::reserved::ROUTING;
 use crate::reserved::mark::EGRESS;
 
-/// The priority of the first of Tartan's rules in a family.
+/// The priority of Tartan's first rule in a family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct RulePriority(pub u32);
 

@@ -119,7 +119,7 @@ impl Node {
         own.chain(self.public_addresses.iter().copied())
     }
 
-    /// Returns [`Node::all_addresses`], and those of all interfaces. An address can occur twice.
+    /// Returns [`Node::all_addresses`], and the addresses of all interfaces. An address can occur twice.
     pub fn host_addresses(&self) -> impl Iterator<Item = IpAddr> + use<'_> {
         self.all_addresses().chain(self.interfaces.addresses())
     }

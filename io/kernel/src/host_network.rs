@@ -54,7 +54,7 @@ const GUEST_PREFIXES: [&str; 24] = [
     "wireguard.cali",
 ];
 
-/// Returns true if a name is that of another program's interface for containers, virtual machines or Services.
+/// Returns true if a name identifies another program's interface for containers, virtual machines or Services.
 pub(crate) fn is_guest_name(name: &IfName) -> bool {
     let is_docker_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     GUEST_PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix))

@@ -8,7 +8,7 @@ use tartan_model::Cidr;
 
 use super::objects::Gateway;
 
-/// What all pods have in common that the same gateways select.
+/// The state that pods share if the same gateways select them.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Class {
     /// The gateways, in the order of their precedence.

@@ -59,7 +59,7 @@ fn isolate(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Fin
 /// Finds out whether an outside machine connects directly to a pod of a closed network.
 pub(super) fn unpublished(world: &World, trace: &Trace) -> Option<Finding> {
     let Flow { client, server, .. } = trace.flow;
-    // Of another node's addresses, only those of its uplink are admitted.
+    // A closed network admits another node only from its uplink's addresses.
     let node = addresses::node_with_address(world, client).and_then(|node| addresses::node(world, node));
     let is_admitted = node.is_some_and(|node| {
         node.all_addresses().any(|own| own == client) || addresses::node_of(world, server) == Some(node.id)

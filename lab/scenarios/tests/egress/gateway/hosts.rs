@@ -8,7 +8,7 @@ use super::testbed::{Testbed, source_of};
 /// firewalld's default for IPv6 (`build_rpfilter_rules` in src/firewall/core/nftables.py).
 const FIREWALLD: &str = "nft 'table inet firewalld { chain filter_PREROUTING { type filter hook prerouting priority filter + 10;
     icmpv6 type { nd-router-advert, nd-neighbor-solicit } accept; meta nfproto ipv6 fib saddr . mark . iif oif missing drop; }; }'";
-/// What wg-quick does for a default route. The rules get the priorities before all others.
+/// wg-quick's commands for a default route. The kernel puts these rules before all others.
 const VPN: &str =
     "ip tuntap add wg0 mode tun; ip link set wg0 up; sysctl -qw net.ipv4.conf.all.src_valid_mark=1
 for family in -4 -6; do

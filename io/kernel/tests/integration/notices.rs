@@ -72,7 +72,10 @@ fn only_foreign_changes_affect_the_underlay() {
     rtnl.add_route(Some("198.51.100.0/24".parse().unwrap()), "192.0.2.254".parse().unwrap()).unwrap();
     assert!(kernel.poll_events().underlay, "a static route");
     shell(&node, "ip route add 203.0.113.0/24 via 192.0.2.254 protocol bird");
-    assert_eq!(kernel.poll_events(), KernelEvents::default(), "a routing daemon's route");
+    let mut notices = kernel.poll_events();
+    // The kernel reports a new link's carrier from a work queue, up to a second later (net/core/link_watch.c).
+    notices.rows.retain(|notice| !matches!(notice, Notice::Present(Row::Link(_))));
+    assert_eq!(notices, KernelEvents::default(), "a routing daemon's route");
     rtnl.add_route(None, "192.0.2.254".parse().unwrap()).unwrap();
     assert!(kernel.poll_events().underlay, "a default route");
     rtnl.delete_link(&ifname("up0")).unwrap();

@@ -162,10 +162,17 @@ fn the_older_gateway_keeps_an_address() {
 
 #[test]
 fn a_service_of_kubernetes_keeps_its_address_from_a_newer_gateway() {
-    let pool = "{apiVersion: projectcalico.org/v3, kind: IPPool, metadata: {name: lb}, spec: {cidr: 172.30.200.0/24, allowedUses: [LoadBalancer]}}";
-    let mut gateway = gateway_of(&object("a", Some("addresses: [172.30.200.1]")));
+    check_age_of_service("172.30.200.0/24", "172.30.200.1");
+    check_age_of_service("fd00:30::200:0/120", "fd00:30::200:1");
+}
+
+fn check_age_of_service(range: &str, address: &str) {
+    let pool = format!(
+        "{{apiVersion: projectcalico.org/v3, kind: IPPool, metadata: {{name: lb}}, spec: {{cidr: '{range}', allowedUses: [LoadBalancer]}}}}"
+    );
+    let mut gateway = gateway_of(&object("a", Some(&format!("addresses: ['{address}']"))));
     gateway.metadata.annotations.created = Some("2026-02-01T00:00:00Z".into());
-    let objects = [parse("test", pool).unwrap().remove(0), Object::EgressGateway(gateway)];
+    let objects = [parse("test", &pool).unwrap().remove(0), Object::EgressGateway(gateway)];
     let mut world = world_with(
         objects.map(|it| Update::from_object(it).unwrap()).into_iter().chain([Update::ReportsOwnPods]),
     );
@@ -173,7 +180,7 @@ fn a_service_of_kubernetes_keeps_its_address_from_a_newer_gateway() {
         let service = serde_json::json!({
             "metadata": {"name": "web", "namespace": "shop", "creationTimestamp": created},
             "spec": {"type": "LoadBalancer"},
-            "status": {"loadBalancer": {"ingress": [{"ip": "172.30.200.1"}]}},
+            "status": {"loadBalancer": {"ingress": [{"ip": address}]}},
         });
         let service = Some(Arc::new(serde_json::from_value(service).unwrap()));
         world

@@ -406,25 +406,32 @@ fn explain_uses_each_nodes_own_interface_names() {
 
 #[test]
 fn a_node_with_two_source_addresses_is_analyzed_with_both() {
-    let mut network = sample_network(0, 0, "preset: canal, paths: [direct, vxlan]");
-    network.node_source_address = tartan_objects::network::NodeSourceAddress::Uplink;
-    let mut world = cluster([
-        Update::Network(name(0), Some(network)),
-        Update::Endpoint(
-            id(2),
-            crate::generators::key(1),
-            Some(crate::generators::published_endpoint(1, 0, 2)),
-        ),
-        object("GlobalNetworkPolicy", "tcp", "ingress: [{action: Allow, protocol: TCP}]"),
-    ]);
-    let has_second = |world: &World| {
-        format!("{:?}", query::allowed_connections(world, None).unwrap()).contains("node:n1 (")
-    };
-    assert!(!has_second(&world));
-    let far = tartan_model::Node { addresses: vec!["203.0.113.3/24".parse().unwrap()], ..node(3, &[4]) };
-    apply_batch(
-        &mut world,
-        [Update::Node(id(3), Some(far)), Update::Block(name(0), block(0, 4, 3), Some(id(3)))],
-    );
-    assert!(has_second(&world));
+    for (family, pools, far_address) in [(4, 0, "203.0.113.3/24"), (6, 1, "2001:db8:7::3/64")] {
+        let mut network = sample_network(0, pools, "preset: canal, paths: [direct, vxlan]");
+        network.node_source_address = tartan_objects::network::NodeSourceAddress::Uplink;
+        let mut world = world();
+        let mut pod = crate::generators::published_endpoint(1, 0, 2);
+        pod.addresses = [block(0, family, 2).nth(2).unwrap()].into();
+        let updates = [
+            Update::Uplink(Ok(uplink(&[family], 1500))),
+            Update::Node(id(2), Some(node(2, &[family]))),
+            Update::Network(name(0), Some(network)),
+            Update::Block(name(0), block(0, family, 1), Some(id(THIS))),
+            Update::Block(name(0), block(0, family, 2), Some(id(2))),
+            Update::InSync,
+            Update::Endpoint(id(2), crate::generators::key(1), Some(pod)),
+            object("GlobalNetworkPolicy", "tcp", "ingress: [{action: Allow, protocol: TCP}]"),
+        ];
+        apply_batch(&mut world, updates);
+        let has_second = |world: &World| {
+            format!("{:?}", query::allowed_connections(world, None).unwrap()).contains("node:n1 (")
+        };
+        assert!(!has_second(&world), "IPv{family}");
+        let far = tartan_model::Node { addresses: vec![far_address.parse().unwrap()], ..node(3, &[family]) };
+        apply_batch(
+            &mut world,
+            [Update::Node(id(3), Some(far)), Update::Block(name(0), block(0, family, 3), Some(id(3)))],
+        );
+        assert!(has_second(&world), "IPv{family}");
+    }
 }

@@ -1,17 +1,19 @@
 //! The chains for routed connections of pods: masquerading, and isolation between networks.
 
-use tartan_model::{Family, NAME_SERVERS};
+use std::net::IpAddr;
+
+use tartan_model::{Cidr, Family, IfName, NAME_SERVERS};
 
 use crate::antispoof::{NODES, PORT, TUNNEL_PORTS, VNI, VNIS};
 use crate::nftables::Field::{Destination, Source};
-use crate::nftables::KeyType::{Address, Prefix};
+use crate::nftables::KeyType::{self, Address, Prefix};
 use crate::nftables::{
-    ACCEPT, ByFamily, Chain, DEVICES, DROP, Field, Hook, PODS, Rule, Set, Statement, TCP, UDP, goto, is,
-    is_address, is_family, is_not, jump,
+    ACCEPT, ByFamily, Chain, DEVICES, DROP, Data, Field, Hook, PODS, Rule, Set, Statement, TCP, TableId, UDP,
+    goto, is, is_address, is_family, is_not, jump,
 };
 use crate::reason::{Reason, deny};
 use crate::reserved::priority::{GUARDS, SOURCE_NAT, TUNNEL_NOTRACK};
-use crate::{by_family, name_server};
+use crate::{Row, by_family, name_server};
 
 /// The sources and destinations of connections that are masqueraded.
 pub static MASQUERADED: ByFamily =
@@ -30,6 +32,24 @@ pub static SERVICE_RANGES: ByFamily =
     by_family!("services", |name, F| Set::new(name, &[Prefix(F); 2]).intervals());
 /// The addresses of this node's pods. Connections to them are never masqueraded.
 pub static LOCAL_PODS: ByFamily = by_family!("local", |name, F| Set::new(name, &[Address(F)]));
+/// Maps destinations and an outgoing interface to a source. Every table with the chain [`leave`] has this set.
+pub(crate) static FIXED_SOURCES: Set = Set::new("fixed_sources", &[Prefix(Family::Ipv6), KeyType::IfName])
+    .intervals()
+    .with(Data::Values(&[Address(Family::Ipv6)]));
+
+/// An IPv6 address that masquerading uses instead of the kernel's choice.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FixedSource {
+    pub destinations: Cidr,
+    pub link: IfName,
+    pub source: IpAddr,
+}
+
+impl FixedSource {
+    pub fn row(&self, table: impl Into<TableId>) -> Row {
+        FIXED_SOURCES.element(table, (self.destinations, self.link.clone(), self.source))
+    }
+}
 
 pub(crate) const MASQUERADE_CHAIN: &str = "way_out";
 pub(crate) const TUNNEL_CHAIN: &str = "outer";
@@ -43,6 +63,7 @@ pub(crate) fn sets() -> impl Iterator<Item = &'static Set> {
     [&MASQUERADED, &NOT_MASQUERADED, &CROSS_NETWORK, &INTERNAL, &SERVICE_RANGES, &LOCAL_PODS]
         .into_iter()
         .flat_map(|sets| &sets.0)
+        .chain([&FIXED_SOURCES])
 }
 
 /// Returns the chain that masquerades pods' connections to the outside, and in a cross-node layer 2 segment also
@@ -94,9 +115,16 @@ pub(crate) fn tunnel_chains() -> [Chain; 3] {
 
 /// Returns the chain that masquerades every connection that reaches it.
 pub(crate) fn leave() -> Chain {
-    let with_ports = [TCP, UDP]
-        .map(|protocol| vec![is(Field::Protocol, protocol), Statement::Masquerade(Some(SOURCE_PORTS))]);
-    Chain::new("leave", with_ports.into_iter().chain([vec![Statement::Masquerade(None)]]).collect())
+    let mut rules = Vec::new();
+    for (protocol, ports) in [(Some(TCP), Some(SOURCE_PORTS)), (Some(UDP), Some(SOURCE_PORTS)), (None, None)]
+    {
+        let matches = Vec::from_iter(protocol.map(|protocol| is(Field::Protocol, protocol)));
+        let key = vec![Destination(Family::Ipv6), Field::Oifname];
+        let fixed = Statement::MasqueradeAs(Family::Ipv6, FIXED_SOURCES.name.clone(), key, ports);
+        rules.push([&[is_family(Family::Ipv6)], &matches[..], &[fixed]].concat());
+        rules.push([matches, vec![Statement::Masquerade(ports)]].concat());
+    }
+    Chain::new("leave", rules)
 }
 
 /// Returns the chains that drop forwarded packets between networks (after DNAT), between an internal network and the

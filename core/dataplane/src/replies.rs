@@ -1,6 +1,6 @@
-//! The table and the routes that send a load balancer's replies through the interface on which the request has arrived.
+//! The table and the routes that send a Service's replies through the interface on which the request has arrived.
 //!
-//! The kernel routes a reply before it restores the LoadBalancer address as the source, so no rule can select by that address.
+//! The kernel routes a reply before it restores the requested address as the source, so no rule can select by that address.
 //! The table instead marks the reply with the *slot* of the interface that attracts the address, and a routing rule leads it to
 //! that interface's router. Clients that have connected through another interface are remembered, and keep the usual route.
 
@@ -34,7 +34,7 @@ pub const MARK_MASK: u32 = MARKS[SLOTS - 1];
 /// How long a client counts as connected through another interface after its last packet.
 const CLIENT_TIMEOUT_SECONDS: u32 = 86_400;
 
-/// The LoadBalancer addresses of each slot.
+/// The addresses of each slot.
 static ADDRESSES: [ByFamily; SLOTS] = [
     by_family!("addresses0", |name, F| Set::new(name, &[Address(F)])),
     by_family!("addresses1", |name, F| Set::new(name, &[Address(F)])),
@@ -97,7 +97,7 @@ pub fn table(links: &[IfName]) -> Table {
     Table { id: TABLE, sets, chains }
 }
 
-/// Returns the row that assigns a LoadBalancer address to a slot.
+/// Returns the row that assigns an address to a slot.
 pub fn address(slot: usize, address: IpAddr) -> Option<Row> {
     Some(ADDRESSES.get(slot)?.element(TABLE, (address,)))
 }

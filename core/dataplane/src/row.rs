@@ -121,7 +121,8 @@ pub enum SysctlKey {
     LinkRpFilter(IfName),
     /// `net.ipv4.conf.LINK.rp_filter` of the uplink.
     UplinkRpFilter(IfName),
-    /// `net.ipv4.conf.LINK.src_valid_mark` of one of Tartan's links: 1 makes `rp_filter` follow the rules for the packet's mark.
+    /// `net.ipv4.conf.LINK.src_valid_mark` of one of Tartan's links. With 1, `rp_filter` includes the packet's
+    /// mark in its route lookup.
     LinkValidMark(IfName),
     /// `net.ipv4.conf.LINK.src_valid_mark` of the uplink.
     UplinkValidMark(IfName),

@@ -6,6 +6,7 @@ pub(crate) mod choice;
 pub(crate) mod class;
 pub(crate) mod conflicts;
 pub(crate) mod objects;
+mod own_sources;
 pub(crate) mod selection;
 mod steering;
 
@@ -69,6 +70,7 @@ pub struct Gateways {
     remote: BTreeMap<NodeId, RemoteNode>,
     steering: Steering,
     reassignments: u64,
+    node_address_changes: u64,
     /// The number of entries in `former` that the end of the batch removes.
     swept: usize,
     stale: Stale,
@@ -86,6 +88,11 @@ impl Gateways {
         self.is_loaded
     }
 
+    /// Returns true if this node's routes choose the source address of a gateway.
+    pub fn depends_on_routes(&self) -> bool {
+        self.all().iter().any(|gateway| gateway.spec.addresses.is_empty() && !gateway.sources.is_empty())
+    }
+
     pub fn elected(&self) -> &BTreeMap<Name, NodeId> {
         &self.elected
     }
@@ -93,6 +100,16 @@ impl Gateways {
     /// Returns a number that changes whenever the source address of another node's pod may have changed.
     pub fn reassignments(&self) -> u64 {
         self.reassignments
+    }
+
+    /// Returns a number that changes whenever another node gains or loses an address.
+    pub fn node_address_changes(&self) -> u64 {
+        self.node_address_changes
+    }
+
+    /// Returns the addresses of the other nodes.
+    pub fn node_addresses(&self) -> BTreeSet<IpAddr> {
+        self.remote.values().flat_map(|node| &node.addresses).copied().collect()
     }
 
     pub fn translations(&self) -> &BTreeMap<IpAddr, Translation> {
@@ -275,6 +292,9 @@ fn refresh_remote(world: &mut World, id: NodeId) -> bool {
     {
         gateways.reassignments += 1;
     }
+    if gateways.remote.get(&id).map(|old| &old.addresses) != new.as_ref().map(|new| &new.addresses) {
+        gateways.node_address_changes += 1;
+    }
     put(&mut gateways.remote, id, new)
 }
 
@@ -309,6 +329,9 @@ fn refresh_local(world: &mut World, dirty: &mut BTreeSet<Scope>) {
     {
         // The node's scope also stands for its BGP speaker.
         dirty.insert(Scope::Node);
+    }
+    if steering.fixed_sources != world.gateways.steering.fixed_sources {
+        dirty.insert(Scope::Services);
     }
     if assign(&mut world.gateways.steering, steering) {
         dirty.insert(Scope::Gateways);

@@ -123,7 +123,7 @@ impl Services {
         &self.uncontested
     }
 
-    /// Returns the interfaces through which the replies of load balancers are routed.
+    /// Returns the interfaces through which the replies of Services are routed.
     pub(crate) fn reply_links(&self) -> &[IfName] {
         if self.table.is_some() { &self.shared.replies.links } else { &[] }
     }
@@ -288,6 +288,11 @@ pub(crate) fn finish_batch(world: &mut World) -> BTreeSet<Scope> {
         let shared = node::shared(world);
         if shared.replies.links != world.services.shared.replies.links {
             dirty.insert(Scope::Node);
+        }
+        if shared.replies != world.services.shared.replies {
+            let external =
+                world.services.proxy.catalog().services().filter(|it| it.external_ips().next().is_some());
+            dirty.extend(external.map(|service| Scope::Service(service.name.clone())));
         }
         world.services.shared = shared;
         dirty.insert(Scope::Services);

@@ -94,7 +94,7 @@ codes! {
         ServiceHostSetupFailed, ServiceNotServed,
         RangeFull, RecountWaits, RunsCalico, RunsFlannel, SleevePortShut, TierMissing, UnderlayNeedsChecksum,
         UnusedObjectNotUnderstood, EgressGatewayProblem, EgressPortsExhausted,
-        ConfigurationInvalid, HostRuleOnlyForDocker, PolicyBypassed, SavedRulesetHasTartan, StoreCopyNotSaved,
+        ConfigurationInvalid, HostNetworkIncomplete, HostRuleOnlyForDocker, PolicyBypassed, SavedRulesetHasTartan, StoreCopyNotSaved,
         NodesLackNodeKeys, PasswordUnused, StoreWithoutTls, WireGuardUnavailable,
     }
 }

@@ -126,6 +126,10 @@ pub struct HostNetwork {
     pub routers: BTreeMap<(IfName, Family), IpAddr>,
     /// Other programs' routing rules.
     pub rules: Vec<ForeignRule>,
+    /// The number of routes that the `links` lack because of [`Interfaces::MAX_ROUTES`].
+    pub omitted_routes: usize,
+    /// The reason why an interface may ignore router advertisements.
+    pub advertisement_failure: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,6 +159,12 @@ impl HostNetwork {
             links.push(link);
         }
         Interfaces { links: links.into(), released: self.released.iter().copied().take(room).collect() }
+    }
+
+    /// Returns the number of addresses that [`HostNetwork::published`] leaves out.
+    pub fn omitted_addresses(&self) -> usize {
+        let count = |links: &[Interface]| links.iter().map(|link| link.addresses.len()).sum::<usize>();
+        count(&self.links) - count(&self.published().links)
     }
 
     /// Keeps each interface's best address in front, so that a floating address which arrives later is not used as a source.

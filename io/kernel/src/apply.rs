@@ -154,10 +154,16 @@ impl Kernel {
         let enables_ipv6 = |step: &Step| {
             !matches!(step, Step::Remove { .. }) && step.key() == Key::Sysctl(SysctlKey::Ipv6Forward)
         };
-        if steps.iter().any(enables_ipv6) {
-            self.keep_advertisements(true);
-        }
-        let answers = steps.iter().map(|step| self.apply_sysctl(step)).collect();
+        let kept = if steps.iter().any(enables_ipv6) { self.keep_advertisements(true) } else { Ok(()) };
+        let apply = |step: &Step| match &kept {
+            // Forwarding would delete the routes that the host has learned.
+            Err(error) if enables_ipv6(step) => {
+                let text = format!("cannot raise accept_ra first: {error}");
+                Err(self.step_error(step, Refused { text, ..Refused::from_io(error) }))
+            }
+            _ => self.apply_sysctl(step),
+        };
+        let answers = steps.iter().map(apply).collect();
         if has_switch {
             // These writes are not another program's.
             self.receive_sysctl_writes(false);

@@ -283,6 +283,7 @@ fn add_routers(host: &mut HostNetwork, indexes: &[u32], family: Family, routes: 
 
 /// Follows the rules in their order, and gives each interface the routes that no earlier one hides.
 fn add_routes(host: &mut HostNetwork, indexes: &[u32], rules: &[Rule], routes: &[HostRoute]) {
+    const LIMIT: usize = Interfaces::MAX_ROUTES / Family::ALL.len();
     let mut taken: BTreeSet<Cidr> = BTreeSet::new();
     let mut visible = Vec::new();
     let mut by_source = Vec::new();
@@ -305,18 +306,22 @@ fn add_routes(host: &mut HostNetwork, indexes: &[u32], rules: &[Rule], routes: &
     }
     // If there are too many, the widest routes matter most.
     visible.sort_by_key(|route| route.destination.length());
-    let mut room = Interfaces::MAX_ROUTES / Family::ALL.len();
+    let mut room = LIMIT;
     for route in visible {
         if let Some(link) = interface_of(&mut host.links, indexes, route)
             && link.subnets().all(|own| own.network() != route.destination)
             && link.addresses.iter().all(|own| Cidr::host(own.address()) != route.destination)
-            && room > 0
         {
-            link.routes.push(route.destination);
-            room -= 1;
+            if room == 0 {
+                host.omitted_routes += 1;
+            } else {
+                link.routes.push(route.destination);
+                room -= 1;
+            }
         }
     }
-    for (route, entry) in by_source.into_iter().take(Interfaces::MAX_ROUTES / Family::ALL.len()) {
+    host.omitted_routes += by_source.len().saturating_sub(LIMIT);
+    for (route, entry) in by_source.into_iter().take(LIMIT) {
         if let Some(link) = interface_of(&mut host.links, indexes, route) {
             link.source_routes.push(entry);
         }

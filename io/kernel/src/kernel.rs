@@ -269,23 +269,20 @@ impl Kernel {
     }
 
     /// Keeps the host's links accepting router advertisements. `will_forward` is true if IPv6 forwarding is about to be enabled.
-    pub(crate) fn keep_advertisements(&mut self, will_forward: bool) {
+    pub(crate) fn keep_advertisements(&mut self, will_forward: bool) -> std::io::Result<()> {
         if !self.ipv6 || !self.links.is_node() {
-            return;
+            return Ok(());
         }
         let netns = self.netns.as_ref().map(AsFd::as_fd);
         // A link of the same name may be a new one.
         self.watch.forget_all(|key| matches!(key, SysctlKey::AcceptRa(_)));
         let keep = || advertisements::keep(&self.settings, &self.host_network.links, will_forward);
-        let watch = |keys: Vec<SysctlKey>| {
-            keys.iter().for_each(|key| self.watch.add(netns, self.settings.folder(), key));
-        };
-        // The second pass finds the writes that preceded the watches.
-        let outcome =
-            in_namespace(netns, keep).map(|keys| keys.map(watch)).and_then(|_| in_namespace(netns, keep));
-        if let Err(error) = outcome.map_err(std::io::Error::other).flatten() {
-            tracing::warn!("cannot keep this host's interfaces accepting router advertisements: {error}");
+        for key in in_namespace(netns, keep).map_err(std::io::Error::other)?? {
+            self.watch.add(netns, self.settings.folder(), &key);
         }
+        // The second pass finds the writes that preceded the watches.
+        in_namespace(netns, keep).map_err(std::io::Error::other)??;
+        Ok(())
     }
 
     pub(crate) fn update_host(&mut self, update: impl FnOnce(&mut nft::HostState)) {

@@ -87,7 +87,8 @@ impl Kernel {
         let mut outward = bridges.clone();
         outward.extend(found.iter().filter_map(|found| Some(snapshot.link(found.link)?.name.clone())));
         self.host_network = host_network::read(&mut self.requests, &snapshot.links, &outward)?;
-        self.keep_advertisements(false);
+        self.host_network.advertisement_failure =
+            self.keep_advertisements(false).err().map(|it| it.to_string());
         let mut names = snapshot.links.iter().map(|link| &link.name).chain(&snapshot.down);
         let has_docker_bridge =
             names.any(|name| tartan_dataplane::firewall::is_docker_bridge(name.as_str().as_bytes()));

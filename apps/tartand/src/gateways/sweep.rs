@@ -25,6 +25,8 @@ use crate::services::own_addresses;
 const CROWDED: u32 = 58_000;
 /// The interval at which ports are counted while the conntrack table has enough entries, and at which a failure is retried.
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between the passes that nodes' new addresses cause.
+const NEW_NODE_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 struct Findings {
@@ -37,6 +39,11 @@ struct Findings {
 pub(super) struct Sweeper {
     local: BTreeMap<IpAddr, Translation>,
     reassignments: u64,
+    node_address_changes: u64,
+    /// The addresses of the other nodes. `None` while there is no gateway.
+    nodes: Option<BTreeSet<IpAddr>>,
+    /// The addresses that nodes have gained, and that no successful pass has covered.
+    new_nodes: BTreeSet<IpAddr>,
     is_due: bool,
     /// The time of the next count. `None` while there is nothing to do without a change.
     check_at: Option<Instant>,
@@ -44,6 +51,8 @@ pub(super) struct Sweeper {
     job: Job<Result<Findings, String>>,
     /// The number of former translations that the running pass covers.
     covered: usize,
+    /// The part of `new_nodes` that the running pass covers.
+    covered_nodes: BTreeSet<IpAddr>,
     crowded: Vec<String>,
     failure: Option<String>,
 }
@@ -53,11 +62,15 @@ impl Sweeper {
         Ok(Sweeper {
             local: BTreeMap::new(),
             reassignments: 0,
+            node_address_changes: 0,
+            nodes: None,
+            new_nodes: BTreeSet::new(),
             is_due: false,
             check_at: None,
             started_at: now,
             job: Job::new().context("cannot create an eventfd")?,
             covered: 0,
+            covered_nodes: BTreeSet::new(),
             crowded: Vec::new(),
             failure: None,
         })
@@ -72,6 +85,7 @@ impl Sweeper {
 
     /// Schedules a pass if the translation of an existing pod has changed, and returns true in that case.
     pub(super) fn note(&mut self, world: &World) -> bool {
+        self.note_nodes(world);
         let reassignments = world.gateways.reassignments();
         let mut has_changed = mem::replace(&mut self.reassignments, reassignments) != reassignments;
         if !has_changed && !world.gateways.is_active() {
@@ -84,6 +98,25 @@ impl Sweeper {
         }
         self.is_due |= has_changed;
         has_changed
+    }
+
+    /// Records the servers that have become nodes, because local pods may have steered connections to them.
+    fn note_nodes(&mut self, world: &World) {
+        if !world.gateways.is_active() {
+            self.nodes = None;
+            return;
+        }
+        let changes = world.gateways.node_address_changes();
+        if mem::replace(&mut self.node_address_changes, changes) == changes && self.nodes.is_some() {
+            return;
+        }
+        let nodes = world.gateways.node_addresses();
+        if let Some(known) = &self.nodes
+            && !world.gateways.translations().is_empty()
+        {
+            self.new_nodes.extend(nodes.difference(known));
+        }
+        self.nodes = Some(nodes);
     }
 
     /// Returns the number of former translations that a finished pass has deleted the entries of.
@@ -100,7 +133,7 @@ impl Sweeper {
         if self.check_at.is_some_and(|at| now >= at) {
             let has_many =
                 kernel.sysctl_value(&SysctlKey::ConntrackCount).is_some_and(|count| count >= CROWDED);
-            self.is_due |= has_many || self.failure.is_some();
+            self.is_due |= has_many || self.failure.is_some() || !self.new_nodes.is_empty();
             if !has_many {
                 self.crowded.clear();
             }
@@ -108,15 +141,21 @@ impl Sweeper {
         }
         if mem::take(&mut self.is_due) || self.failure.is_none() && !world.gateways.former().is_empty() {
             self.covered = world.gateways.former().len();
-            self.start(TranslationCheck::new(world));
+            self.covered_nodes = self.new_nodes.clone();
+            self.start(TranslationCheck::new(world, self.new_nodes.clone()));
             self.started_at = now;
         }
         let is_gateway = world.gateways.elected().values().any(|node| *node == world.local.id());
         if !is_gateway {
             self.crowded.clear();
         }
-        self.check_at =
-            if is_gateway || self.failure.is_some() { Some(self.started_at + COUNT_INTERVAL) } else { None };
+        self.check_at = if self.failure.is_none() && self.new_nodes != self.covered_nodes {
+            Some(self.started_at + NEW_NODE_INTERVAL)
+        } else if is_gateway || self.failure.is_some() {
+            Some(self.started_at + COUNT_INTERVAL)
+        } else {
+            None
+        };
     }
 
     fn start(&mut self, check: TranslationCheck) {
@@ -128,6 +167,7 @@ impl Sweeper {
     fn finish(&mut self, outcome: Result<Findings, String>, kernel: &mut Kernel) {
         self.failure = outcome.as_ref().err().cloned();
         let Ok(findings) = outcome else { return };
+        self.new_nodes = &self.new_nodes - &mem::take(&mut self.covered_nodes);
         kernel.invalidate_flows(&findings.clients);
         self.crowded.clear();
         for ((source, _, server), count) in findings.connections {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{Reason, Row, StepError, TABLES};
 use tartan_decide::Scope;
-use tartan_model::{Attachment, Code, IfName, Severity};
+use tartan_model::{Attachment, Code, IfName, Interfaces, Severity};
 use tartan_reconcile::OutOfSync;
 
 use crate::kernel::{KernelView, RowOwner, describe};
@@ -44,6 +44,7 @@ impl Monitored for KernelView {
         }
         self.foreign_rules.conditions(cx, out);
         unfiltered_bridges(self, cx, out);
+        incomplete_host_network(cx, out);
         for (message, cuts) in &self.other_routes.messages {
             out.push(Report::new(Code::OtherRouteWins, message).cutting(cuts.clone()));
         }
@@ -141,6 +142,33 @@ fn missing_rows(rows: Vec<OutOfSync>, out: &mut Conditions) {
         out.push(Report::new(Code::KernelOutOfSync, message).counting(count));
     }
     out.push(Report::new(Code::KernelOutOfSync, no_ipv6).counting(of_ipv6.len()));
+}
+
+fn incomplete_host_network(cx: &Context<'_>, out: &mut Conditions) {
+    let host = cx.world.local.host();
+    if let Some(error) = &host.advertisement_failure {
+        let message = format!(
+            "cannot set accept_ra to 2 ({error}), so this host may lose its IPv6 routes; set it in sysctl.conf"
+        );
+        out.add(Code::HostNetworkIncomplete, message);
+    }
+    let addresses = host.omitted_addresses();
+    if addresses > 0 {
+        let message = format!(
+            "this node publishes only {} of its addresses, so a Service or an EgressGateway can take one of the other \
+             {addresses}; keep them out of LoadBalancer pools",
+            Interfaces::MAX_ADDRESSES
+        );
+        out.add(Code::HostNetworkIncomplete, message);
+    }
+    if host.omitted_routes > 0 && cx.world.gateways.depends_on_routes() {
+        let message = format!(
+            "this node has too many routes, so egress gateways ignore {} of them when they choose a source address; \
+             combine the routes, or set `addresses` in the EgressGateways",
+            host.omitted_routes
+        );
+        out.add(Code::HostNetworkIncomplete, message);
+    }
 }
 
 /// Reports networks with bridged pods if packets within a bridge bypass netfilter's IP hooks.

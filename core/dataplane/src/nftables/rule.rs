@@ -99,6 +99,8 @@ pub enum Statement {
     Notrack,
     /// Masquerades the connection with a random source port or ICMP identifier, from this range if one is given.
     Masquerade(Option<(u16, u16)>),
+    /// Chooses the port as [`Statement::Masquerade`] does, and the address that a map has for these fields.
+    MasqueradeAs(Family, Name, Vec<Field>, Option<(u16, u16)>),
     /// Masquerades the connection, and keeps its source port if that is free.
     MasqueradeKeepingPort,
     /// SNATs the connection to the address that a map has for these fields, and keeps its source port if that is free.

@@ -6,7 +6,7 @@ use tartan_model::{Cidr, Family, Protocol};
 
 use super::sets::{self, FrontendSets};
 use super::{Host, Options, TABLE, slots};
-use crate::masquerade::leave;
+use crate::masquerade::{FIXED_SOURCES, leave};
 use crate::nftables::CtDirection::Original;
 use crate::nftables::Field::{Destination, DestinationPort, Source};
 use crate::nftables::{
@@ -25,7 +25,7 @@ const LOOPBACK: &[u8] = &[127];
 pub fn table(options: &Options) -> Table {
     let refuse = vec![vec![is(Field::Protocol, TCP), Statement::Reset], vec![Statement::Reject]];
     let mut chains = vec![Chain::new("refuse", refuse), leave()];
-    let mut all_sets: Vec<&'static Set> = sets::others().collect();
+    let mut all_sets: Vec<&'static Set> = sets::others().chain([&FIXED_SOURCES]).collect();
     let (mut enter, mut unused, mut sent, mut received) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for family in Family::ALL {
         let [address, port] = [Host::Address(Cidr::everything(family).first()), Host::Node(family)]

@@ -22,6 +22,8 @@ pub(crate) struct Gateway {
     pub(crate) spec: EgressGatewaySpec,
     pub(crate) destinations: Arc<[Cidr]>,
     pub(crate) candidates: Vec<NodeId>,
+    /// True if the gateway selects this node, even if the node lacks the address and so is no candidate.
+    pub(crate) selects_this_node: bool,
     /// The reason why no node may be the gateway.
     pub(crate) fault: Option<String>,
     /// False if no candidate can announce the addresses, so that they depend on static routes.
@@ -185,6 +187,7 @@ fn gateway(
             "its nodeSelector matches no node that supports it; see the labels: tartan nodes -o json".into(),
         );
     }
+    let selects_this_node = nodes.iter().any(|node| node.id == own.id);
     // Another program decides which node has such an address, and the gateway follows it.
     let (held, floating): (Vec<IpAddr>, Vec<IpAddr>) =
         spec.addresses.iter().partition(|it| is_on_a_node(world, **it));
@@ -210,6 +213,7 @@ fn gateway(
         spec: spec.clone(),
         destinations: spec.selected_destinations().into(),
         candidates: nodes.iter().map(|node| node.id).collect(),
+        selects_this_node,
         fault,
         is_announced,
         floating,

@@ -18,10 +18,12 @@ pub struct TranslationCheck {
     former: Vec<(IpAddr, Translation)>,
     pools: Vec<Cidr>,
     nodes: BTreeSet<IpAddr>,
+    new_nodes: BTreeSet<IpAddr>,
 }
 
 impl TranslationCheck {
-    pub fn new(world: &World) -> TranslationCheck {
+    /// `new_nodes` has the addresses that nodes have gained since the last pass.
+    pub fn new(world: &World, new_nodes: BTreeSet<IpAddr>) -> TranslationCheck {
         let mut current = world.gateways.translations().clone();
         current.extend(world.gateways.remote_pods().map(|(pod, class)| (*pod, class.served.clone())));
         let former = world.gateways.former().to_vec();
@@ -29,7 +31,7 @@ impl TranslationCheck {
         pools.extend(world.networks.iter().flat_map(|network| network.ranges()));
         let own = world.local.node();
         let nodes = world.peers.iter().chain(&own).flat_map(Node::host_addresses).collect();
-        TranslationCheck { current, former, pools, nodes }
+        TranslationCheck { current, former, pools, nodes, new_nodes }
     }
 
     /// Adds addresses of this host, to which connections are never steered.
@@ -45,6 +47,10 @@ impl TranslationCheck {
     /// Returns true if the entry of a connection that leaves this node with `source` must be deleted.
     pub fn is_outdated(&self, client: IpAddr, source: IpAddr, server: IpAddr) -> bool {
         let current = self.current.get(&client).and_then(|current| current.source(client, server));
+        if self.new_nodes.contains(&server) {
+            // The connection is no longer steered, but NAT would keep its decision.
+            return current == Some(source);
+        }
         let is_outdated = match current {
             Some(current) => current != source,
             None => self

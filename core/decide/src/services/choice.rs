@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tartan_dataplane::reserved::metric;
-use tartan_dataplane::services::{Addresses, Balancer};
+use tartan_dataplane::services::{Addresses, Balancer, TABLE};
 use tartan_dataplane::{Route, Row};
 use tartan_model::{Attachment, Cidr, IfName, Names, ObjectName};
 
@@ -31,6 +31,7 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
             .extend(endpoint.addresses.iter().filter(|it| it.is_ipv4()).map(|it| (*it, GATEWAY_IPV4)));
     }
     let mut rows = Addresses { local_pods, hairpin_sources, ..services.shared.addresses.clone() }.rows();
+    rows.extend(world.gateways.steering().fixed_sources.iter().map(|source| source.row(TABLE)));
     let replies = &services.shared.replies;
     rows.extend(replies.rows.iter().cloned());
     if !replies.surplus.is_empty() {
@@ -39,7 +40,8 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
             Names::of(replies.surplus.iter().collect::<BTreeSet<_>>()),
             replies.links.len()
         );
-        conditions.push(Condition::ServiceNotServed { service: "of type LoadBalancer".into(), reason });
+        conditions
+            .push(Condition::ServiceNotServed { service: "of type LoadBalancer or NodePort".into(), reason });
     }
     rows.extend(services.shared.routes.iter().cloned().map(Row::Route));
     Decision { choice: Some(Choice::Services(rows)), conditions, ..Decision::default() }
@@ -51,7 +53,10 @@ pub(crate) fn decide_service(world: &World, name: &ObjectName) -> Decision {
         return Decision::default();
     };
     let (mut balancers, conflicts) = proxy.balancers(name);
-    let mut routes = Vec::new();
+    let mut routes: Vec<Row> = service
+        .external_ips()
+        .filter_map(|it| world.services.shared.replies.external_row(world, it))
+        .collect();
     for address in service.load_balancer_addresses().filter(|it| proxy.may_announce(service, *it)) {
         routes.extend(world.services.shared.replies.row(world, address));
         let link = on_link(world, address);

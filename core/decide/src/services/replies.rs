@@ -1,10 +1,10 @@
-//! Chooses the interfaces whose LoadBalancer addresses need routes of their own for replies.
+//! Chooses the interfaces whose Service addresses need routes of their own for replies.
 
 use std::net::IpAddr;
 
 use tartan_dataplane::{Row, RulePriority, replies};
 use tartan_model::{Cidr, Family, IfName, Interface, InterfaceAddress};
-use tartan_objects::calico::{IpPool, LoadBalancerPool};
+use tartan_objects::calico::{BgpConfiguration, IpPool, LoadBalancerPool};
 
 use super::reach::{link_for, on_link};
 use crate::{World, bgp};
@@ -18,55 +18,80 @@ pub(crate) struct ReplyRouting {
     pub(super) rows: Vec<Row>,
     /// The interface that leads to all BGP routers of a family.
     bgp_links: Vec<(Family, IfName)>,
+    /// The ranges of external IPs that BGP announces.
+    external_ranges: Vec<Cidr>,
 }
 
 impl ReplyRouting {
     pub(super) fn new(world: &World, pod_ranges: &[Cidr]) -> ReplyRouting {
         let mut routing = ReplyRouting::default();
+        let external = world.objects.all::<BgpConfiguration>().flat_map(|it| &it.spec.service_external_ips);
+        routing.external_ranges.extend(external.map(|range| range.cidr));
         let host = world.local.host();
         let pools: Vec<LoadBalancerPool> =
             world.objects.all::<IpPool>().filter_map(IpPool::for_load_balancers).collect();
+        let mut routed_by_source = Vec::new();
         for link in host.links.iter().filter(|link| link.is_ethernet) {
             let has_other_link = |family: &Family| {
                 host.links.iter().any(|it| it.name != link.name && it.address(*family).is_some())
             };
             for family in Family::ALL.into_iter().filter(has_other_link) {
                 let mut pools = pools.iter().filter(|pool| pool.range.family() == family).peekable();
-                let has_bgp = pools.peek().is_some() && has_all_bgp_routers(world, link, family);
+                let has_ranges = pools.peek().is_some()
+                    || routing.external_ranges.iter().any(|range| range.family() == family);
+                let has_bgp = has_ranges && has_all_bgp_routers(world, link, family);
                 let announces = |pool: &LoadBalancerPool| {
                     let parts = link.subnets().filter_map(|own| own.network().intersection(pool.range));
                     parts
                         .chain([pool.range])
                         .any(|part| link_for(world, pool, part).is_some_and(|it| *it.0 == link.name))
                 };
-                let Some(router) = host.routers.get(&(link.name.clone(), family)).copied() else { continue };
-                if !has_bgp && !pools.any(announces) {
-                    continue;
-                }
-                let clients = routed_elsewhere(world, link, family, pod_ranges);
-                if !clients.is_empty() {
-                    routing.add(world, &link.name, router, &clients);
-                    routing.bgp_links.extend(has_bgp.then(|| (family, link.name.clone())));
+                if has_bgp || pools.any(announces) {
+                    if routing.add(world, link, family, pod_ranges) && has_bgp {
+                        routing.bgp_links.push((family, link.name.clone()));
+                    }
+                } else if with_source_rule(link, family).next().is_some() {
+                    routed_by_source.push((link, family));
                 }
             }
+        }
+        // Load balancers get their slots first.
+        for (link, family) in routed_by_source {
+            routing.add(world, link, family, pod_ranges);
         }
         routing
     }
 
-    fn add(&mut self, world: &World, link: &IfName, router: IpAddr, clients: &[Cidr]) {
-        if self.links.last() != Some(link) {
-            if self.links.len() == replies::SLOTS {
-                return self.surplus.push(link.clone());
-            }
-            self.links.push(link.clone());
+    /// Adds the rows for a link. Returns false if it needs none, has no router, or gets no slot.
+    fn add(&mut self, world: &World, link: &Interface, family: Family, pod_ranges: &[Cidr]) -> bool {
+        let host = world.local.host();
+        let Some(router) = host.routers.get(&(link.name.clone(), family)) else { return false };
+        let clients = routed_elsewhere(world, link, family, pod_ranges);
+        if clients.is_empty() {
+            return false;
         }
-        let first = RulePriority::before(&world.local.host().rules, Family::of(router));
-        self.rows.extend(replies::routes(self.links.len() - 1, clients, link, router, first));
+        let slot = self.links.iter().position(|name| *name == link.name).unwrap_or(self.links.len());
+        if slot == replies::SLOTS {
+            self.surplus.push(link.name.clone());
+            return false;
+        }
+        if slot == self.links.len() {
+            self.links.push(link.name.clone());
+        }
+        let first = RulePriority::before(&host.rules, family);
+        self.rows.extend(replies::routes(slot, &clients, &link.name, *router, first));
+        self.rows.extend(with_source_rule(link, family).filter_map(|own| replies::address(slot, own)));
+        true
+    }
+
+    /// Returns the row that routes the replies from an external IP, if BGP attracts its requests.
+    pub(super) fn external_row(&self, world: &World, address: IpAddr) -> Option<Row> {
+        self.row(world, address).filter(|_| self.external_ranges.iter().any(|range| range.contains(address)))
     }
 
     /// Returns the row that routes the replies from a LoadBalancer address, if they need that.
     pub(super) fn row(&self, world: &World, address: IpAddr) -> Option<Row> {
-        if self.links.is_empty() {
+        if self.links.is_empty() || world.local.interfaces().with_address(address).is_some() {
             return None;
         }
         let by_bgp =
@@ -74,6 +99,17 @@ impl ReplyRouting {
         let link = on_link(world, address).map(|(link, _)| link).or(by_bgp)?;
         replies::address(self.links.iter().position(|other| other == link)?, address)
     }
+}
+
+/// Returns the addresses of a link whose packets a routing rule sends to the link's router. The rule misses the replies from
+/// node ports, because they still have the endpoint's address when they are routed.
+fn with_source_rule(link: &Interface, family: Family) -> impl Iterator<Item = IpAddr> {
+    let has_rule = move |own: &IpAddr| {
+        link.source_routes
+            .iter()
+            .any(|route| route.to == Cidr::everything(family) && route.from.contains(*own))
+    };
+    link.addresses.iter().map(InterfaceAddress::address).filter(has_rule)
 }
 
 /// Returns true if the node has BGP routers in a family, and all of them are on one link.

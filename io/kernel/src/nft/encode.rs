@@ -387,6 +387,7 @@ pub(super) fn expressions(statement: &Statement, set_id: u32) -> Vec<Attributes>
         }
         Statement::SetPort(field, port) => set_port(*field, *port),
         Statement::SetHopLimit(family, hops) => set_hop_limit(*family, *hops),
+        Statement::MasqueradeAs(family, map, fields, ports) => random_snat(*family, map, fields, *ports),
         Statement::TranslateSource(family, map, fields) => snat(*family, map, fields),
         Statement::Verdict(it) => vec![verdict(it)],
         Statement::Comment(_) => Vec::new(),
@@ -592,6 +593,21 @@ fn dnat(family: Family) -> Attributes {
 fn snat(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
     let mut all = map_value(map, fields, 0);
     all.push(expression("nat", nat_to_register(NFT_NAT_SNAT, family)));
+    all
+}
+
+/// Looks up the fields in a map, and SNATs the connection to the address found there, with a random port.
+fn random_snat(family: Family, map: &str, fields: &[Field], ports: Option<(u16, u16)>) -> Vec<Attributes> {
+    let mut all = map_value(map, fields, 0);
+    let mut nat =
+        nat_to_register(NFT_NAT_SNAT, family).number(NFTA_NAT_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
+    if let Some((first, last)) = ports {
+        // An address takes up to four registers.
+        let (low, high) = (NFT_REG32_00 + 4, NFT_REG32_00 + 5);
+        all.extend([immediate(low, &first.to_be_bytes()), immediate(high, &last.to_be_bytes())]);
+        nat = nat.number(NFTA_NAT_REG_PROTO_MIN, low).number(NFTA_NAT_REG_PROTO_MAX, high);
+    }
+    all.push(expression("nat", nat));
     all
 }
 

@@ -132,7 +132,7 @@ fn ports_are_fully_random() {
     let steps: BTreeSet<i32> = ports.windows(2).map(|pair| i32::from(pair[1]) - i32::from(pair[0])).collect();
     assert!(steps.len() > 20, "{ports:?}");
     let ruleset = node(&lab, "n1", "nft list chain inet tartan leave");
-    assert_eq!(ruleset.matches("fully-random").count(), 3, "{ruleset}");
+    assert_eq!(ruleset.matches("fully-random").count(), 6, "{ruleset}");
 }
 
 #[test]

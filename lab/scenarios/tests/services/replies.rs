@@ -1,4 +1,4 @@
-//! A load balancer's replies leave by the interface on which the request has arrived.
+//! A Service's replies leave by the interface on which the request has arrived.
 
 use std::net::SocketAddr;
 
@@ -7,11 +7,11 @@ use tartan_scenarios::calls::pods_at;
 use tartan_scenarios::gateways::{serve_sources, source_seen};
 use tartan_scenarios::wait_until;
 
-use crate::testbed::{NODES, TIMEOUT, add_pools, add_web, shell, up, wait_for_pods};
+use crate::testbed::{NODE_PORT, NODES, TIMEOUT, add_pools, add_web, shell, up, wait_for_pods};
 
 /// Makes the router drop packets that arrive on another link than the one to their source.
 const STRICT: &str = "nft 'table inet strict { chain c { type filter hook prerouting priority 0;
-    tcp sport { 80, 81 } fib saddr . iif oif missing drop; }; }'";
+    tcp sport { 80, 81, 30000-32767 } fib saddr . iif oif missing drop; }; }'";
 const ON_SECOND_LINK: [&str; 2] = ["172.29.200.0/24", "fd00:30:0:1::200:0/120"];
 
 #[test]
@@ -62,5 +62,27 @@ fn replies_pass_a_router_that_checks_sources() {
         }
         assert_answers();
         lab.wait_until_healthy(&NODES);
+    }
+}
+
+#[test]
+fn node_ports_and_external_ips_follow_the_routing_rule_for_their_address() {
+    let lab = up("--preset canal --uplinks 2");
+    shell(&lab, "wire", STRICT);
+    let second = ["172.29.0.1", "fd00:30:0:1::1"];
+    add_web(&lab, &json!({"type": "NodePort", "externalIPs": second}));
+    let routers = ["172.29.255.254", "fd00:30:0:1:ffff:ffff:ffff:fffe"];
+    for ((own, router), family) in second.into_iter().zip(routers).zip(["-4", "-6"]) {
+        let targets = [NODE_PORT, 80].map(|port| SocketAddr::new(own.parse().unwrap(), port));
+        shell(
+            &lab,
+            "n1",
+            &format!(
+                "ip route add default via {router} table 101; ip {family} rule add from {own} lookup 101"
+            ),
+        );
+        for target in targets {
+            wait_for_pods(&lab, "outside", target, &["web1", "web2"]);
+        }
     }
 }

@@ -1,16 +1,16 @@
 //! Gateways on nodes with several interfaces and addresses.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use serde_json::json;
 use tartan_model::Family;
-use tartan_scenarios::calls::pods_at;
+use tartan_scenarios::calls::{datagram_socket, pods_at};
 use tartan_scenarios::gateways::{FLOATING, serve_sources, source_seen};
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::wait_until;
+use tartan_scenarios::{inside, wait_until};
 
-use super::testbed::{NODES, TIMEOUT, Testbed, gateway, source_of};
+use super::testbed::{NODES, TIMEOUT, Testbed, addresses_of, gateway, source_of};
 
 /// The addresses of `n1` on its second interface.
 const SECOND: [&str; 2] = ["172.29.0.1", "fd00:30:0:1::1"];
@@ -131,6 +131,77 @@ fn a_gateway_follows_another_programs_address_and_never_takes_it() {
             );
         }
     }
+}
+
+#[test]
+fn other_pods_do_not_use_a_gateways_address_on_an_interface() {
+    let testbed = Testbed::with_pods("--preset calico");
+    let lab = &testbed.lab;
+    let [pay1, _, other] = testbed.pods();
+    let [ipv4, ipv6] = FLOATING;
+    testbed
+        .shell("n3", &format!("ip address add {ipv4}/16 dev eth0; ip address add {ipv6}/64 dev eth0 nodad"));
+    assert_eq!(source_of(&other, Family::Ipv6), ipv6.parse().ok(), "the kernel prefers the new address");
+    testbed.set_gateway(&["n3"], &FLOATING);
+    testbed.wait_for_sources(&pay1, FLOATING);
+    testbed.wait_for_sources(&other, addresses_of("n3"));
+
+    // A node port masquerades the connections to another node's pod.
+    lab.lab(&["pod", "add", "web", "--node", "n2", "-l", "app=web"]).ok();
+    serve_sources(&lab.netns("default_web"), 7400);
+    let ports = json!([{"port": 7400, "nodePort": 30_400}]);
+    let spec = json!({"type": "NodePort", "selector": {"app": "web"}, "ipFamilyPolicy": "RequireDualStack", "ports": ports});
+    apply(
+        lab,
+        &json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec})
+            .to_string(),
+    );
+    let node = addresses_of("n3")[1].parse().unwrap();
+    assert_eq!(source_seen(&lab.netns("outside"), SocketAddr::new(node, 30_400), TIMEOUT), Some(node));
+    testbed.shell(
+        "n3",
+        "nft list table inet tartan | sed '/flags owner/d; s/inet tartan /inet copy /' | nft --check -f -",
+    );
+    lab.wait_until_healthy(&NODES);
+}
+
+#[test]
+fn a_flow_is_masqueraded_once_its_server_is_a_node() {
+    let testbed = Testbed::with_pods("--preset canal");
+    let [_, pay3, _] = testbed.pods();
+    testbed.set_gateway(&["n1"], &FLOATING);
+    testbed.wait_for_sources(&pay3, FLOATING);
+    let servers = [("172.30.77.1", 32), ("fd00:30::77:1", 128)];
+    for ((server, length), expected) in servers.into_iter().zip(addresses_of("n3")) {
+        let address = SocketAddr::new(server.parse().unwrap(), 7300);
+        let client = inside(&pay3, || datagram_socket(address)).unwrap();
+        client.send(b"steered").unwrap();
+        testbed.shell(
+            "n2",
+            &format!(
+                "ip address add {server}/{length} dev eth0 {}",
+                if length == 128 { "nodad" } else { "" }
+            ),
+        );
+        let server = inside(&testbed.lab.netns("n2"), || UdpSocket::bind(address)).unwrap();
+        server.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+        wait_until(&format!("{address} sees {expected}"), TIMEOUT, || {
+            client.send(b"again").ok();
+            server.recv_from(&mut [0; 16]).is_ok_and(|(_, source)| source.ip().to_string() == expected)
+        });
+    }
+}
+
+#[test]
+fn addresses_and_routes_beyond_the_limits_are_reported() {
+    let testbed = Testbed::with_pods("--preset canal");
+    testbed.set_gateway(&["n3"], &[]);
+    let batch =
+        |line: &str, count: u32| format!("for n in $(seq {count}); do echo {line}; done | ip -batch -");
+    testbed.shell("n2", &batch("address add 2001:db8:9::$n/128 dev eth0 nodad", 1030));
+    testbed.wait_for_status("n2", "one of the other 8", true);
+    testbed.shell("n3", &batch("route add 2001:db8:8:$n::/64 dev eth0", 260));
+    testbed.wait_for_status("n3", "ignore 5 of them", true);
 }
 
 #[test]

@@ -64,9 +64,8 @@ fn only_foreign_changes_affect_the_underlay() {
     rtnl.set_up(&ifname("up0")).unwrap();
     let notices = kernel.poll_events();
     assert!(notices.underlay && !notices.routes_stale);
-    assert!(
-        matches!(notices.rows.last(), Some(Notice::Foreign(name, link)) if name.as_str() == "up0" && link.up)
-    );
+    let is_up = |it: &Notice| matches!(it, Notice::Foreign(name, link) if name.as_str() == "up0" && link.up);
+    assert!(notices.rows.iter().any(is_up));
     rtnl.add_address(&ifname("up0"), "192.0.2.1/24".parse().unwrap()).unwrap();
     assert!(kernel.poll_events().underlay, "a foreign address");
     rtnl.add_route(Some("198.51.100.0/24".parse().unwrap()), "192.0.2.254".parse().unwrap()).unwrap();

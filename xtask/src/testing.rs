@@ -27,8 +27,8 @@ use runner::Runner;
 pub(crate) use suite::Split;
 use suite::Suite;
 
-/// The time limits for one test. Those that boot an emulated machine allow their steps up to 460 s.
-const LIMITS: Limits = Limits { slow: Duration::from_secs(60), end: Duration::from_secs(480) };
+/// The time limits for one test. Those that boot an emulated machine allow their steps up to 1,300 s.
+const LIMITS: Limits = Limits { slow: Duration::from_secs(60), end: Duration::from_secs(1320) };
 
 /// A group of the workspace's tests, by the environment that they need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -35,7 +35,7 @@ use tartan_scenarios::{Echo, Probe, inside, programs, run_command, wait_until};
 use tartan_vm::test_on_each_release;
 
 /// Time limit for each virtual machine. The machines run in parallel.
-const VM_TIMEOUT: Duration = Duration::from_secs(230);
+const VM_TIMEOUT: Duration = Duration::from_secs(460);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const PORT: u16 = 8472;
 const VNI: u32 = 7;

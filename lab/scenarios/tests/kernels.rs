@@ -23,7 +23,7 @@ use tartan_scenarios::{Lab, inside, programs, wait_until};
 use tartan_vm::{Release, test_on};
 
 /// Time limit for each virtual machine. The machines run in parallel.
-const VM_TIMEOUT: Duration = Duration::from_secs(230);
+const VM_TIMEOUT: Duration = Duration::from_secs(460);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]

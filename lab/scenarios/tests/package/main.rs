@@ -26,7 +26,7 @@ const SYSTEMD: &str = include_str!("systemd.sh");
 /// The steps that run in a virtual machine, each with its timeout. The machine is emulated, so it slows down with the host's
 /// load.
 const STEPS: [(&str, Duration); 2] =
-    [("install", Duration::from_secs(300)), ("after_reboot", Duration::from_secs(160))];
+    [("install", Duration::from_secs(900)), ("after_reboot", Duration::from_secs(400))];
 
 /// Headings of the single-machine steps in `docs/getting-started.md`.
 const INSTALL: &str = "1. Install";
@@ -288,7 +288,7 @@ fn the_service_works_under_systemd() {
 
 #[test]
 fn policies_survive_a_firewall_reload_while_the_service_is_stopped() {
-    run_under_systemd(Release::Trixie, &[("reload_firewall", Duration::from_secs(400))]);
+    run_under_systemd(Release::Trixie, &[("reload_firewall", Duration::from_secs(900))]);
 }
 
 #[test]

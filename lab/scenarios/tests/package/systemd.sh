@@ -104,7 +104,7 @@ END
 after_reboot() {
   step booted again
   systemctl is-active tartand
-  systemctl is-active containerd
+  systemctl is-active containerd || { journalctl -b -u containerd -u tartand -o short-monotonic --no-pager; exit 1; }
   uplink
   wait_for healthy
   tartan endpoints | grep -q boot

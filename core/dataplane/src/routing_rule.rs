@@ -11,7 +11,7 @@ use crate::replies::MARK_MASK;
 use crate::reserved::ROUTING;
 use crate::reserved::mark::EGRESS;
 
-/// The priority of Tartan's first rule in a family.
+/// The priority (ip-rule(8)) at which Tartan's routing rules start. IPv4 and IPv6 each have their own value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct RulePriority(pub u32);
 

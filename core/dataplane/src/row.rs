@@ -121,8 +121,8 @@ pub enum SysctlKey {
     LinkRpFilter(IfName),
     /// `net.ipv4.conf.LINK.rp_filter` of the uplink.
     UplinkRpFilter(IfName),
-    /// `net.ipv4.conf.LINK.src_valid_mark` of one of Tartan's links. With 1, `rp_filter` includes the packet's
-    /// mark in its route lookup.
+    /// `net.ipv4.conf.LINK.src_valid_mark` for a Tartan interface. If it is 1, the reverse path filter uses the
+    /// packet mark when it looks up the route to the sender.
     LinkValidMark(IfName),
     /// `net.ipv4.conf.LINK.src_valid_mark` of the uplink.
     UplinkValidMark(IfName),

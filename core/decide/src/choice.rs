@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use tartan_dataplane::masquerade::FixedSource;
 use tartan_dataplane::policy::PolicyRow;
 use tartan_model::{
     Attachment, Cidr, Endpoint, Family, IfName, Mac, Mtu, NetworkName, Node, NodeId, Path, Protocol, Vni,
@@ -89,6 +90,7 @@ pub struct NodeChoice {
     pub refuses_plain: bool,
     /// The rules for masquerading and for isolating networks from each other, or `None` while they are not known yet.
     pub egress: Option<EgressRules>,
+    pub fixed_sources: Vec<FixedSource>,
     /// True if policies are enforced on frames between bridged pods.
     pub has_bridge_policy: bool,
     /// The attachments that this node's pods have, or that new pods get.

@@ -15,7 +15,7 @@ use tartan_paths::{PathSelection, RejectedPath, vxlan_device};
 use crate::bgp::gaps;
 use crate::ipam::{blocks, request};
 use crate::lower::endpoint::{has_loopback_ports, host_mac, own_gateway};
-use crate::networks::{egress, pools};
+use crate::networks::{egress, pools, sources};
 use crate::open_store;
 use crate::paths::{Traffic, pool_containing};
 use crate::policy::{table, warnings};
@@ -79,6 +79,7 @@ fn decide_node(world: &World) -> Decision {
     let by_routers = world.local.router_links().iter().flat_map(|link| &link.addresses);
     let name_servers = dns::name_servers(world);
     let own_addresses: Vec<IpAddr> = own.iter().flat_map(Node::host_addresses).collect();
+    let egress = egress::egress_rules(world);
     let choice = NodeChoice {
         enable_ipv6_on_lo: on_loopback && world.local.marks_addresses()
             || name_servers.iter().any(IpAddr::is_ipv6),
@@ -105,7 +106,8 @@ fn decide_node(world: &World) -> Decision {
         sleeve: paths::sleeve_mtu(world),
         wireguard: paths::wireguard_mtu(world),
         refuses_plain: world.networks.encryption() == Encryption::Required,
-        egress: egress::egress_rules(world),
+        fixed_sources: sources::fixed_sources(world, egress.as_ref().map_or(&[], |rules| &rules.pods)),
+        egress,
         has_bridge_policy: served.iter().any(|it| it.policy && it.attachment == Attachment::Bridge),
         attachments: (served.iter().map(|network| network.attachment))
             .chain(world.workloads.endpoints().map(|attached| attached.endpoint.attachment))

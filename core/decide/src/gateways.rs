@@ -6,7 +6,6 @@ pub(crate) mod choice;
 pub(crate) mod class;
 pub(crate) mod conflicts;
 pub(crate) mod objects;
-mod own_sources;
 pub(crate) mod selection;
 mod steering;
 
@@ -330,8 +329,8 @@ fn refresh_local(world: &mut World, dirty: &mut BTreeSet<Scope>) {
         // The node's scope also stands for its BGP speaker.
         dirty.insert(Scope::Node);
     }
-    if steering.fixed_sources != world.gateways.steering.fixed_sources {
-        dirty.insert(Scope::Services);
+    if steering.on_interfaces != world.gateways.steering.on_interfaces {
+        dirty.extend([Scope::Node, Scope::Services]);
     }
     if assign(&mut world.gateways.steering, steering) {
         dirty.insert(Scope::Gateways);

@@ -180,6 +180,7 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
             rows.extend(ranges.iter().map(|range| sets.element(exposure::TABLE, (*range, *range))));
         }
         rows.extend(out.admitted.iter().map(|pair| exposure::ADMITTED.element(exposure::TABLE, *pair)));
+        rows.extend(node.fixed_sources.iter().map(|source| source.row(TableFamily::Inet)));
         rows.extend(node.open_store.iter().map(store_guard));
         let local_port = |port: &u16| exposure::LOCAL_STORE_PORTS.element(exposure::TABLE, (*port,));
         rows.extend(node.open_store_ports.iter().map(local_port));

@@ -3,4 +3,5 @@
 pub(crate) mod conflict;
 pub(crate) mod egress;
 pub(crate) mod pools;
+pub(crate) mod sources;
 pub(crate) mod state;

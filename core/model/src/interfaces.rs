@@ -120,6 +120,8 @@ pub struct HostNetwork {
     pub released: Vec<IpAddr>,
     /// Other programs' interfaces for containers, virtual machines and Services, if they have a subnet.
     pub guests: Vec<Interface>,
+    /// The IPv6 addresses that are neither deprecated nor tentative.
+    pub preferred: BTreeMap<IpAddr, Lifetime>,
     /// The gateways of the main table's default routes.
     pub gateways: BTreeSet<IpAddr>,
     /// The gateway of each interface's best default route, in any routing table.
@@ -130,6 +132,13 @@ pub struct HostNetwork {
     pub omitted_routes: usize,
     /// The reason why an interface may ignore router advertisements.
     pub advertisement_failure: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lifetime {
+    Static,
+    /// The address expires, like those from router advertisements and DHCPv6.
+    Dynamic,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

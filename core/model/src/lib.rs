@@ -36,7 +36,7 @@ pub use encryption::{Authentication, Encryption};
 pub use generation::{EXCLUDED_DESTINATIONS, KNOWN_KINDS, OLDEST_PEER, POLICY_ON_DEMAND};
 pub use health::{CutTraffic, HealthState, HealthSummary, NodeCondition};
 pub use host_port::{HostPort, MAX_HOST_PORTS, Protocol};
-pub use interfaces::{ForeignRule, HostNetwork, Interface, Interfaces, RuleReach, SourceRoute};
+pub use interfaces::{ForeignRule, HostNetwork, Interface, Interfaces, Lifetime, RuleReach, SourceRoute};
 pub use loans::{AddressLoans, LoanPurpose, LoanRequest};
 pub use name::{
     ContainerId, IfName, ListName, Name, NameError, NetworkName, NodeId, NodeName, ObjectName, PodName,

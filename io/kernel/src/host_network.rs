@@ -1,7 +1,7 @@
 //! Reads the host's own interfaces with their addresses, and the routes and routing rules of other programs.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage;
@@ -11,8 +11,8 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessa
 use tartan_dataplane::LinkKind;
 use tartan_dataplane::reserved::mark::EGRESS;
 use tartan_model::{
-    Cidr, Family, ForeignRule, HostNetwork, IfName, Interface, InterfaceAddress, Interfaces, NAME_SERVERS,
-    RuleReach, SourceRoute,
+    Cidr, Family, ForeignRule, HostNetwork, IfName, Interface, InterfaceAddress, Interfaces, Lifetime,
+    NAME_SERVERS, RuleReach, SourceRoute,
 };
 
 use crate::kernel::parsed;
@@ -79,7 +79,7 @@ pub(crate) fn read(
     outward: &BTreeSet<IfName>,
 ) -> Result<HostNetwork, KernelError> {
     let mut host = HostNetwork::default();
-    let addresses = read_addresses(rtnl)?;
+    let addresses = read_addresses(rtnl, &mut host.preferred)?;
     let mut indexes = Vec::new();
     for link in links {
         let own = addresses.iter().filter(|(index, _)| *index == link.index).map(|(_, address)| *address);
@@ -116,11 +116,19 @@ pub(crate) fn read(
 }
 
 /// Returns the global addresses with the indexes of their links, best sources first. keepalived and kube-vip add deprecated
-/// addresses, so those count. Temporary ones (RFC 8981) do not.
-fn read_addresses(rtnl: &mut Rtnl) -> Result<Vec<(u32, InterfaceAddress)>, KernelError> {
+/// addresses, so those count. Temporary ones (RFC 8981) do not. Also collects [`HostNetwork::preferred`].
+fn read_addresses(
+    rtnl: &mut Rtnl,
+    preferred: &mut BTreeMap<IpAddr, Lifetime>,
+) -> Result<Vec<(u32, InterfaceAddress)>, KernelError> {
     let mut found = Vec::new();
     for family in Family::ALL {
-        for message in parsed(&rtnl.dump(&tables::addresses(family))?) {
+        let mut messages = Vec::from_iter(parsed(&rtnl.dump(&tables::addresses(family))?));
+        // The kernel lists the oldest IPv4 address first, but the newest IPv6 address (net/ipv6/addrconf.c, `ipv6_link_dev_addr`).
+        if family == Family::Ipv6 {
+            messages.reverse();
+        }
+        for message in messages {
             let RouteNetlinkMessage::NewAddress(message) = message else { continue };
             let Some(address) = interface_address(&message) else { continue };
             let flags = address_flags(&message);
@@ -134,17 +142,22 @@ fn read_addresses(rtnl: &mut Rtnl) -> Result<Vec<(u32, InterfaceAddress)>, Kerne
             {
                 continue;
             }
+            let is_static = flags.contains(AddressFlags::Permanent);
+            if family == Family::Ipv6 && !flags.intersects(AddressFlags::Deprecated | AddressFlags::Tentative)
+            {
+                preferred
+                    .insert(address.address(), if is_static { Lifetime::Static } else { Lifetime::Dynamic });
+            }
             let rank = (
                 flags.contains(AddressFlags::Deprecated),
                 address.network().size() == 1,
-                !flags.contains(AddressFlags::Permanent),
+                !is_static,
                 is_secondary,
             );
-            // The kernel lists IPv4 addresses in the order in which masquerading chooses them, and IPv6 addresses by age.
-            found.push((rank, (family == Family::Ipv6).then_some(address), message.header.index, address));
+            found.push((rank, message.header.index, address));
         }
     }
-    found.sort_by_key(|(rank, number, ..)| (*rank, *number));
+    found.sort_by_key(|(rank, ..)| *rank);
     Ok(found.into_iter().map(|(.., link, address)| (link, address)).collect())
 }
 

@@ -5,8 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_dataplane::egress::{self, DIRECT_GATEWAYS, FLOATING, NODES, TABLE};
-use tartan_dataplane::masquerade::FixedSource;
-use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::reserved::{REPLY_TABLES, ROUTING, metric};
 use tartan_dataplane::services::stable_hash;
 use tartan_dataplane::{Route, RouteTable, Row, RulePriority, Sysctl, SysctlKey};
@@ -16,7 +14,6 @@ use tartan_model::{
 
 use super::class::Class;
 use super::objects::{Gateway, subnet_of};
-use super::own_sources::fixed_sources;
 use crate::{Choice, Condition, PeerRoutes, Phase, Scope, World, paths};
 
 /// The part of the desired state that depends on the election.
@@ -32,7 +29,8 @@ pub(crate) struct Steering {
     pub(crate) destinations: BTreeSet<(Cidr, NodeId)>,
     /// The addresses that this node announces by BGP.
     pub(crate) announced: BTreeSet<IpAddr>,
-    pub(crate) fixed_sources: Vec<FixedSource>,
+    /// The IPv6 egress addresses that another program has put on an interface of this node, or can put there in a failover.
+    pub(crate) on_interfaces: BTreeSet<IpAddr>,
     /// The reason why a gateway's active node cannot be reached in a family.
     pub(crate) obstacles: BTreeMap<(Name, Family), String>,
     /// The reason why some of a gateway's packets may not reach its active node.
@@ -107,8 +105,15 @@ impl<'a> Builder<'a> {
         let rows = &mut self.steering.rows;
         rows.extend(egress::exempt(gateways.pools()));
         rows.extend(self.own.host_addresses().map(|address| NODES.element(TABLE, (address,))));
-        self.steering.fixed_sources = fixed_sources(&self.own, gateways.all());
-        rows.extend(self.steering.fixed_sources.iter().map(|source| source.row(TableFamily::Inet)));
+        for gateway in gateways.all() {
+            for address in gateway.spec.addresses.iter().copied().filter(IpAddr::is_ipv6) {
+                let can_arrive = gateway.selects_this_node && !gateway.floating.contains(&address);
+                if (can_arrive || self.own.holds(address)) && self.own.address(Family::Ipv6) != Some(address)
+                {
+                    self.steering.on_interfaces.insert(address);
+                }
+            }
+        }
         // Gateways without addresses share this node's.
         let mut destinations: BTreeMap<IpAddr, Vec<Cidr>> = BTreeMap::new();
         for gateway in gateways.all() {

@@ -9,6 +9,7 @@ use tartan_model::{Attachment, Cidr, IfName, Names, ObjectName};
 
 use super::reach::on_link;
 use crate::lower::GATEWAY_IPV4;
+use crate::networks::sources::fixed_sources;
 use crate::{Choice, Condition, Decision, World};
 
 pub(crate) fn decide_shared(world: &World) -> Decision {
@@ -31,7 +32,8 @@ pub(crate) fn decide_shared(world: &World) -> Decision {
             .extend(endpoint.addresses.iter().filter(|it| it.is_ipv4()).map(|it| (*it, GATEWAY_IPV4)));
     }
     let mut rows = Addresses { local_pods, hairpin_sources, ..services.shared.addresses.clone() }.rows();
-    rows.extend(world.gateways.steering().fixed_sources.iter().map(|source| source.row(TABLE)));
+    let sources = fixed_sources(world, &services.shared.addresses.pod_ranges);
+    rows.extend(sources.iter().map(|source| source.row(TABLE)));
     let replies = &services.shared.replies;
     rows.extend(replies.rows.iter().cloned());
     if !replies.surplus.is_empty() {

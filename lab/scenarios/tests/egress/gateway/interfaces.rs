@@ -133,31 +133,74 @@ fn a_gateway_follows_another_programs_address_and_never_takes_it() {
     }
 }
 
+/// Adds a node port whose only pod is on `n2`, so that `n3` masquerades the connections to it.
+fn add_node_port(testbed: &Testbed) {
+    let lab = &testbed.lab;
+    lab.lab(&["pod", "add", "web", "--node", "n2", "-l", "app=web"]).ok();
+    serve_sources(&lab.netns("default_web"), 7400);
+    let ports = json!([{"port": 7400, "nodePort": 30_400}]);
+    let spec = json!({"type": "NodePort", "selector": {"app": "web"}, "ipFamilyPolicy": "RequireDualStack", "ports": ports});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec});
+    apply(lab, &service.to_string());
+}
+
+#[track_caller]
+fn wait_for_node_port_to_use_the_nodes_address(testbed: &Testbed) {
+    for address in addresses_of("n3") {
+        let node = address.parse().unwrap();
+        let port = SocketAddr::new(node, 30_400);
+        wait_until(&format!("the pod behind {port} sees {node}"), TIMEOUT, || {
+            source_seen(&testbed.lab.netns("outside"), port, Duration::from_millis(500)) == Some(node)
+        });
+    }
+}
+
+#[test]
+fn masquerading_uses_the_nodes_address_beside_a_newer_one() {
+    let testbed = Testbed::with_pods("--preset canal --set paths=[direct]");
+    let [.., other] = testbed.pods();
+    let [ipv4, ipv6] = FLOATING;
+    add_node_port(&testbed);
+
+    // Like an address from a router advertisement, this one expires.
+    testbed.shell("n3", &format!("ip address add {ipv6}/64 dev eth0 nodad valid_lft 900 preferred_lft 900"));
+    assert_eq!(source_of(&other, Family::Ipv6), ipv6.parse().ok(), "the kernel prefers the new address");
+    wait_for_node_port_to_use_the_nodes_address(&testbed);
+
+    // Floating addresses never expire.
+    testbed.shell(
+        "n3",
+        &format!("ip address add {ipv4}/16 dev eth0; ip address replace {ipv6}/64 dev eth0 nodad"),
+    );
+    testbed.wait_for_sources(&other, addresses_of("n3"));
+    wait_for_node_port_to_use_the_nodes_address(&testbed);
+
+    // The older address of a subnet wins, although its number is higher.
+    testbed.shell("n3", "for n in 9 1; do ip address add 2001:db8:7::$n/64 dev eth0 nodad; done");
+    testbed.shell("wire", "ip route add 2001:db8:7::/64 via fd00:30::3");
+    testbed.wait_for_sources(&other, [addresses_of("n3")[0], "2001:db8:7::9"]);
+    testbed.lab.wait_until_healthy(&NODES);
+}
+
 #[test]
 fn other_pods_do_not_use_a_gateways_address_on_an_interface() {
     let testbed = Testbed::with_pods("--preset calico");
     let lab = &testbed.lab;
     let [pay1, _, other] = testbed.pods();
     let [ipv4, ipv6] = FLOATING;
-    testbed
-        .shell("n3", &format!("ip address add {ipv4}/16 dev eth0; ip address add {ipv6}/64 dev eth0 nodad"));
+    let expiring = "nodad valid_lft 900 preferred_lft 900";
+    testbed.shell(
+        "n3",
+        &format!("ip address add {ipv4}/16 dev eth0; ip address add {ipv6}/64 dev eth0 {expiring}"),
+    );
     assert_eq!(source_of(&other, Family::Ipv6), ipv6.parse().ok(), "the kernel prefers the new address");
+    add_node_port(&testbed);
     testbed.set_gateway(&["n3"], &FLOATING);
     testbed.wait_for_sources(&pay1, FLOATING);
     testbed.wait_for_sources(&other, addresses_of("n3"));
-
-    // A node port masquerades the connections to another node's pod.
-    lab.lab(&["pod", "add", "web", "--node", "n2", "-l", "app=web"]).ok();
-    serve_sources(&lab.netns("default_web"), 7400);
-    let ports = json!([{"port": 7400, "nodePort": 30_400}]);
-    let spec = json!({"type": "NodePort", "selector": {"app": "web"}, "ipFamilyPolicy": "RequireDualStack", "ports": ports});
-    apply(
-        lab,
-        &json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec})
-            .to_string(),
-    );
-    let node = addresses_of("n3")[1].parse().unwrap();
-    assert_eq!(source_seen(&lab.netns("outside"), SocketAddr::new(node, 30_400), TIMEOUT), Some(node));
+    wait_for_node_port_to_use_the_nodes_address(&testbed);
+    // Services also masquerade connections to endpoints that are no pods.
+    testbed.shell("n3", "nft list map inet tartan.services fixed_sources | grep -F ' 8000::/2 . '");
     testbed.shell(
         "n3",
         "nft list table inet tartan | sed '/flags owner/d; s/inet tartan /inet copy /' | nft --check -f -",

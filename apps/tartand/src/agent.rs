@@ -42,6 +42,7 @@ use crate::routing::{RouteSink, Routing};
 use crate::services::Services;
 use crate::state::{Journal, NodeState};
 use crate::systemd::Watchdog;
+use crate::systemd::readiness::Readiness;
 use crate::tick_timer::TickTimer;
 use crate::tunnel::{Tunnel, TunnelBackend};
 use crate::wireguard::{WireGuard, WireGuardConfig};
@@ -237,8 +238,9 @@ impl<K: NodeKernel> Agent<K> {
     /// Fails if another node has taken this node's name, or if polling fails.
     pub fn run(&mut self, signals: &SignalFd, may_restart: impl Fn() -> bool) -> anyhow::Result<End> {
         let mut watchdog = Watchdog::find(Instant::now());
+        let mut readiness = Readiness::start();
         loop {
-            let wakeup = self.sleep(signals, watchdog.as_ref())?;
+            let wakeup = self.sleep(signals, readiness.due().or(watchdog.as_ref().map(Watchdog::due)))?;
             let signal = if wakeup.is_readable(signals.as_fd()) { signals.read_signal()? } else { None };
             match signal.map(|signal| Signal::try_from(signal.ssi_signo.cast_signed())) {
                 Some(Ok(Signal::SIGHUP)) if may_restart() => {
@@ -282,7 +284,10 @@ impl<K: NodeKernel> Agent<K> {
             }
             // A completed iteration of the loop shows that the agent is alive. `/healthz` uses the same criterion.
             self.events.note_progress(Instant::now());
-            if let Some(watchdog) = &mut watchdog {
+            readiness.update(self.state.world().local.in_sync() && !self.is_unfinished, Instant::now());
+            if let Some(watchdog) = &mut watchdog
+                && readiness == Readiness::Reported
+            {
                 watchdog.report(now);
             }
         }
@@ -300,12 +305,12 @@ impl<K: NodeKernel> Agent<K> {
     }
 
     /// Sleeps until a descriptor is readable or a deadline passes.
-    fn sleep(&self, signals: &SignalFd, watchdog: Option<&Watchdog>) -> anyhow::Result<Wakeup> {
+    fn sleep(&self, signals: &SignalFd, notification: Option<Instant>) -> anyhow::Result<Wakeup> {
         let mut polls = PollSet::default();
         polls.tick_on(signals.as_fd());
         polls.tick_on(self.events.as_fd());
         polls.tick_at(self.deadline(Instant::now()));
-        polls.tick_at(watchdog.map(Watchdog::due));
+        polls.tick_at(notification);
         self.kernel.register(&mut polls);
         self.conntrack.register(&mut polls);
         self.services.register(&mut polls);

@@ -226,7 +226,6 @@ fn run(config: &Config) -> anyhow::Result<End> {
         None => None,
     };
     info!(target: LOG, "node {} ({}) is listening on {}", identity.name, identity.id, config.socket().display());
-    systemd::notify("READY=1");
     let outcome = agent.run(&signals, || {
         let wrong = cluster::check_next_start().err();
         if let Some(refused) = &wrong {

@@ -1,5 +1,6 @@
 //! Integration with systemd: readiness and watchdog notifications (sd_notify(3)), and log levels (sd-daemon(3)).
 
+pub(crate) mod readiness;
 pub mod table_owners;
 
 use std::ffi::{OsStr, OsString};

@@ -91,6 +91,8 @@ install() {
   # Installs a mock container runtime that adds a container at the next boot, without checking that the agent is running.
   cat >/usr/local/bin/runtime <<'END'
 #!/bin/sh
+# The agent must have written its rules before it reports readiness, or the ADD can time out on a slow machine.
+nft list chain inet tartan way_out >/dev/null || exit 1
 ip netns add boot
 echo '{"cniVersion":"1.0.0","name":"tartan","type":"tartan-cni"}' |
   CNI_COMMAND=ADD CNI_CONTAINERID=boot CNI_NETNS=/run/netns/boot CNI_IFNAME=eth0 CNI_PATH=/opt/cni/bin /opt/cni/bin/tartan-cni

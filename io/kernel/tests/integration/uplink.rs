@@ -358,7 +358,7 @@ fn the_host_network_has_floating_addresses_and_no_guests() {
         interfaces.links[1].addresses.iter().map(|it| it.address().to_string()).collect();
     assert_eq!(
         addresses,
-        ["198.51.100.1", "2001:db8:1::1", "2001:db8:1::9", "198.51.100.9", "2001:db8:1::2"]
+        ["198.51.100.1", "2001:db8:1::9", "2001:db8:1::1", "198.51.100.9", "2001:db8:1::2"]
     );
     for (destination, link) in [("203.0.113.1", "up0"), ("10.1.2.3", "up1"), ("2001:db8:1::77", "up1")] {
         assert_eq!(

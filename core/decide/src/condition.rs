@@ -131,7 +131,7 @@ pub enum Condition {
     },
     /// A policy has rules that match HTTP requests, but some local pods that it selects have no proxy to enforce them.
     #[error("{rules} {} no traffic to {pods} without a sidecar proxy; inject one, or label the pod tartan.dev/proxy: \
-     envoy if its Envoy queries @tartan-authz", if *rules == 1 { format!("rule of {policy} has layer 7 conditions and allows") } else { format!("rules of {policy} have layer 7 conditions and allow") })]
+     envoy if its Envoy queries @tartan-authz; a waypoint needs a CUSTOM policy with the provider tartan", if *rules == 1 { format!("rule of {policy} has layer 7 conditions and allows") } else { format!("rules of {policy} have layer 7 conditions and allow") })]
     UnaskedCallRules {
         policy: PolicyId,
         /// The number of affected rules.

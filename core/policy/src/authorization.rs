@@ -9,8 +9,8 @@ use std::sync::Arc;
 use tartan_model::{Name, ObjectName, Order};
 use tartan_objects::http::{Pattern, RequestMatch, TextMatch};
 use tartan_objects::istio::{
-    AuthorizationAction, AuthorizationRule, AuthorizationSpec, HBONE, ISTIO, Operation, PROXY_LABEL,
-    PROXY_PORTS, ROOT_NAMESPACE, Source, TRUST_DOMAIN, TargetRef,
+    AuthorizationAction, AuthorizationRule, AuthorizationSpec, GATEWAY_NAME, HBONE, ISTIO, Operation,
+    PROXY_LABEL, PROXY_PORTS, ROOT_NAMESPACE, Source, TRUST_DOMAIN, TargetRef,
 };
 
 use crate::Selector;
@@ -20,6 +20,9 @@ use crate::labels::{ACCOUNT, NAMESPACE, NAMESPACE_PREFIX};
 use crate::request::decode_path_patterns;
 use crate::services::Services;
 use crate::{kubernetes, waypoint};
+
+/// The API group of Gateways.
+pub(crate) const GATEWAY_API: &str = "gateway.networking.k8s.io";
 
 /// A label key and its value.
 type Label = (&'static str, &'static str);
@@ -89,9 +92,9 @@ fn proxy_ports(number: usize) -> Rule {
     }
 }
 
-/// Returns true for the implicit rule that [`policy`] adds for the proxy's own ports.
+/// Returns true for the implicit rules that [`policy`] adds for the proxy's own ports and for other protocols.
 pub(crate) fn is_implied(policy: &Policy, rule: &Rule) -> bool {
-    rule.own.is_some() && [Tier::ISTIO_ALLOW, Tier::ISTIO_DENY].contains(&policy.tier.name.as_str())
+    (rule.own.is_some() || rule.not_protocol.is_some()) && policy.is_istios()
 }
 
 /// Returns the Services in the policy's `targetRefs`.
@@ -115,7 +118,9 @@ fn subject(spec: &AuthorizationSpec, namespace: &Name, services: &Services) -> O
     if !spec.target_refs.is_empty() {
         let pods = |target: &TargetRef| match (target.group.as_str(), target.kind.as_str()) {
             _ if is_service(target) => services.selector(&within(namespace, &target.name)),
-            ("gateway.networking.k8s.io", "Gateway") => Some(waypoint::users(namespace, &target.name)),
+            (GATEWAY_API, "Gateway") => {
+                one_of(vec![waypoint::users(namespace, &target.name), gateway_pods(namespace, &target.name)])
+            }
             _ => None,
         };
         return one_of(spec.target_refs.iter().filter_map(pods).collect());
@@ -140,6 +145,14 @@ fn subject(spec: &AuthorizationSpec, namespace: &Name, services: &Services) -> O
     let in_mesh = Selector::Or(MESH_LABELS.into_iter().flat_map(own_or_inherited).collect());
     let in_mesh = Selector::Has(NAMESPACE.into()).and(in_mesh).and(waypoint::non_waypoint_pods());
     Some(with_labels(&spec.selector, in_mesh))
+}
+
+/// Returns a selector for the pods of an Istio gateway that is no waypoint. Without the proxy label, a rule with HTTP
+/// conditions would close the whole gateway, so such gateways are left to Istio.
+fn gateway_pods(namespace: &Name, gateway: &Name) -> Selector {
+    let is_istios = Selector::Is(PROXY_LABEL.into(), ISTIO.into());
+    let is_named = Selector::Is(GATEWAY_NAME.into(), gateway.to_string());
+    kubernetes::within(namespace, is_named.and(is_istios).and(waypoint::non_waypoint_pods()))
 }
 
 /// The conditions that one `source` of a rule places on the client.

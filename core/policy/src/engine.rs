@@ -28,6 +28,7 @@ use crate::network_sets::{NetworkSet, NetworkSets, SetKey};
 use crate::peer_set::CompiledPeerSet;
 use crate::ports::PortNames;
 use crate::slab::Slab;
+use crate::waypoint::AskingWaypoints;
 use crate::{Selector, waypoint};
 
 use endpoint_slots::EndpointSlots;
@@ -158,6 +159,7 @@ pub struct Engine<K> {
     last_serial: u64,
     /// True if service mesh features (proxies, waypoints and client certificates) are enabled.
     has_service_mesh: bool,
+    asking_waypoints: AskingWaypoints,
     /// Address ranges of the pods that share one Ethernet segment across all nodes.
     segment: Vec<Cidr>,
 }
@@ -180,6 +182,7 @@ pub(crate) struct IdentityCacheKey {
     /// A proxy in the pod checks incoming requests with the agent.
     is_proxied: bool,
     waypoint: Option<ObjectName>,
+    does_waypoint_ask: bool,
     /// The policy selectors that match the pod.
     selectors: Vec<SelectorId>,
     /// The pod's named ports.
@@ -284,6 +287,7 @@ impl<K> Default for Engine<K> {
             identity_cache: HashMap::new(),
             last_serial: 0,
             has_service_mesh: false,
+            asking_waypoints: AskingWaypoints::default(),
             segment: Vec::new(),
         }
     }

@@ -205,10 +205,10 @@ struct Explainer<'a, K> {
 impl<K: Key> Explainer<'_, K> {
     /// Returns the verdict at this end of the connection with all its steps, or `None` if no policy applies.
     fn evaluate(mut self) -> Option<(StageVerdict, Vec<Step>)> {
-        let RuleMatcher { engine, direction, slot, endpoint, is_proxied, .. } = self.matcher;
+        let RuleMatcher { engine, direction, slot, endpoint, .. } = self.matcher;
         if !endpoint.is_host() {
             let mut policies = engine.policies_of_pod(slot, direction);
-            if is_proxied && self.query.is_none() {
+            if self.matcher.role.is_proxied() && self.query.is_none() {
                 policies = with_optimistic_tiers(&policies, direction);
             }
             let policies: Vec<&Policy> = policies.iter().map(|policy| &**policy).collect();
@@ -280,7 +280,8 @@ impl<K: Key> Explainer<'_, K> {
             if !matches_connection && crate::authorization::is_implied(policy, rule) {
                 continue;
             }
-            let action = (matches_connection && self.matches_proxy_conditions(rule)).then_some(rule.action);
+            let action =
+                (matches_connection && self.matches_proxy_conditions(policy, rule)).then_some(rule.action);
             self.record(Step {
                 direction: self.matcher.direction,
                 policy: policy.id.clone(),
@@ -310,9 +311,10 @@ impl<K: Key> Explainer<'_, K> {
     }
 
     /// Checks the request and certificate conditions of a rule that already matches the connection.
-    fn matches_proxy_conditions(&self, rule: &Rule) -> bool {
-        let Some((certificate, call)) = self.query.filter(|_| self.matcher.is_proxied) else {
-            return rule.applies_to_connection(self.matcher.is_proxied);
+    fn matches_proxy_conditions(&self, policy: &Policy, rule: &Rule) -> bool {
+        let is_proxied = self.matcher.role.has_proxy_for(policy);
+        let Some((certificate, call)) = self.query.filter(|_| is_proxied) else {
+            return rule.applies_to_connection(is_proxied);
         };
         let is_client = |selector: &Selector| {
             // Fail closed: an unknown certificate matches only deny rules.

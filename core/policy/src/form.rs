@@ -146,6 +146,11 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// Returns true for an AuthorizationPolicy, which Istio's proxies enforce even if they do not ask the agent.
+    pub(crate) fn is_istios(&self) -> bool {
+        Tier::ISTIO_TIERS.contains(&self.tier.name.as_str())
+    }
+
     /// Returns true if a host endpoint evaluates the policy for connections that its node forwards.
     pub fn applies_to_forwarding(&self) -> bool {
         self.stages.iter().any(|stage| *stage != Stage::Local)

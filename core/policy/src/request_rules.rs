@@ -173,7 +173,11 @@ impl<K: Key> RuleMatcher<'_, K> {
             let mut decides = None;
             for (policy, rule) in rules.filter(|(_, rule)| rule.action != Action::Log) {
                 *by_client_port |= self.restricts_client_port(rule);
-                let Some((call, certificate)) = self.conditions(rule, certificate) else { continue };
+                let Some((call, certificate)) =
+                    self.conditions(rule, self.role.has_proxy_for(policy), certificate)
+                else {
+                    continue;
+                };
                 let is_last = call.is_none() && certificate.is_none();
                 let step = Step {
                     direction: self.direction,
@@ -210,12 +214,13 @@ impl<K: Key> RuleMatcher<'_, K> {
     fn conditions(
         &self,
         rule: &Rule,
+        is_proxied: bool,
         certificate: &Certificate,
     ) -> Option<(Option<Arc<RequestMatch>>, Option<Selector>)> {
-        if !self.matches_connection(rule) || (!self.is_proxied && !rule.applies_to_connection(false)) {
+        if !self.matches_connection(rule) || (!is_proxied && !rule.applies_to_connection(false)) {
             return None;
         }
-        if !self.is_proxied {
+        if !is_proxied {
             return Some((None, None));
         }
         let unknown = match &rule.certificate {

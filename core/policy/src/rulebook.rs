@@ -245,6 +245,9 @@ impl<K: Key> Rulebook<K> {
         if stale != Stale::default() {
             self.invalidation = CacheInvalidation::All;
         }
+        if stale.policies.iter().any(|id| id.kind == Kind::Object(PolicyObjectKind::AuthorizationPolicy)) {
+            self.engine.set_asking_waypoints(self.asking_waypoints());
+        }
         let has_rules = !stale.policies.is_empty() || !stale.tiers.is_empty() || !stale.profiles.is_empty();
         if has_rules || !stale.services.is_empty() || stale.service_mesh {
             self.criteria = OnceLock::new();

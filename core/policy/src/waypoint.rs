@@ -1,6 +1,8 @@
 //! Istio waypoints: the L7 proxies through which requests reach pods in ambient mode. Labels on a pod or its namespace
 //! name the waypoint to use (Istio, "Configure waypoint proxies").
 
+mod asking;
+
 use std::collections::BTreeSet;
 
 use tartan_model::{Name, ObjectName, Order};
@@ -13,6 +15,8 @@ use crate::form::{
 };
 use crate::kubernetes::{pods_with, within};
 use crate::labels::{LabelMap, NAMESPACE, NAMESPACE_PREFIX};
+
+pub(crate) use asking::AskingWaypoints;
 
 /// The label value that opts a pod out of using a waypoint.
 const NONE: &str = "none";
@@ -80,10 +84,9 @@ pub(crate) fn tunnels() -> Traffic {
 
 /// Generates the ingress policy in `tier` for pods that use the waypoint `gateway`.
 ///
-/// In [`Tier::WAYPOINT`], which is used if a pod's rules match on HTTP requests, the policy allows tunnels only from
-/// the waypoint. A client that bypassed the waypoint would skip the request checks. In Istio's tiers, the policy passes
-/// the waypoint's tunnels on to the next tier, because the waypoint has already enforced Istio's policies.
-pub(crate) fn policy(gateway: &ObjectName, tier: &str) -> Policy {
+/// `action` applies to the waypoint's tunnels. In [`Tier::WAYPOINT`], which is used if a pod's rules match on HTTP
+/// requests, the policy also denies all other tunnels, because those would skip the request checks.
+pub(crate) fn policy(gateway: &ObjectName, tier: &str, action: Action) -> Policy {
     let ObjectName { namespace, name } = gateway.clone();
     let (key, controller) = MANAGED;
     let is_of_gateway =
@@ -97,11 +100,10 @@ pub(crate) fn policy(gateway: &ObjectName, tier: &str) -> Policy {
         peers: remotes,
         ..Rule::new(number, action)
     };
-    let from_gateway = |action| tunnel_rule(0, action, Some(vec![pods_with(pods)]));
-    let rules = match tier {
-        Tier::WAYPOINT => vec![from_gateway(Action::Allow), tunnel_rule(1, Action::Deny, None)],
-        _ => vec![from_gateway(Action::Pass)],
-    };
+    let mut rules = vec![tunnel_rule(0, action, Some(vec![pods_with(pods)]))];
+    if tier == Tier::WAYPOINT {
+        rules.push(tunnel_rule(1, Action::Deny, None));
+    }
     Policy {
         id: PolicyId { name, namespace, kind: Kind::Waypoint },
         tier: Tier::built_in(tier).unwrap_or_else(|| Tier::missing(tier)),

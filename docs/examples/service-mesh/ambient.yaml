@@ -7,7 +7,7 @@ metadata:
   namespace: shop
   # For calls to pods' own addresses, too. Tartan refuses those that go past the waypoint.
   labels: {istio.io/waypoint-for: all}
-  # Tells the agent who the client is. Istio knows it since 1.31; without it, rules about service accounts allow nobody.
+  # Tells the agent who the client is. Istio knows it since 1.30; without it, rules about service accounts allow nobody.
   annotations: {ambient.istio.io/xfcc-include-client-identity: "true"}
 spec:
   gatewayClassName: istio-waypoint

@@ -61,6 +61,14 @@ fn policy(spec: &str) -> Update {
     Update::PolicyObject(object.kind(), object.name(), Some(Arc::new(object)))
 }
 
+fn waypoint_asks() -> Update {
+    let text = "{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {namespace: shop, name: tartan}, \
+        spec: {targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: waypoint}], action: CUSTOM, \
+        provider: {name: tartan}, rules: [{}]}}";
+    let Object::Policy(object) = parse("test", text).unwrap().remove(0) else { panic!("{text}") };
+    Update::PolicyObject(object.kind(), object.name(), Some(Arc::new(object)))
+}
+
 /// Returns the updates that add a local pod. The pod's service account has the same name as the pod.
 fn pod(namespace: &str, name: &str, address: &str, labels: &[(&str, &str)]) -> [Update; 2] {
     let full_name: PodName = format!("{namespace}/{name}").parse().unwrap();
@@ -123,7 +131,10 @@ fn shop(network_spec: &str) -> World {
         pod("shop", "waypoint", WAYPOINT, &gateway),
         pod("shop", "behind", BEHIND, &[("istio.io/use-waypoint", "waypoint")]),
     ];
-    apply_batch(&mut world, start.into_iter().chain(pods.into_iter().flatten()).chain([policy(GET_API)]));
+    apply_batch(
+        &mut world,
+        start.into_iter().chain(pods.into_iter().flatten()).chain([policy(GET_API), waypoint_asks()]),
+    );
     world
 }
 

@@ -84,7 +84,8 @@ fn missing_proxy<K: Key>(engine: &Engine<K>, policy: &Policy) -> Option<Finding>
         let names = Names::first(MAX_LISTED_PODS, names.iter());
         format!(
             "{rules} {ask} HTTP conditions and {let_in} no traffic to {names}: no proxy found; inject one, or \
-             label the pod {PROXY_LABEL}: envoy if its Envoy queries @tartan-authz"
+             label the pod {PROXY_LABEL}: envoy if its Envoy queries @tartan-authz; a waypoint needs a CUSTOM policy \
+             with the provider tartan"
         )
     } else {
         format!(
@@ -351,9 +352,13 @@ fn waypoint_blocked<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family) 
             let explanation = engine.explain_side(&flow, Direction::Ingress);
             explanation.decisive.filter(|_| explanation.verdict == Verdict::Deny)
         })?;
+    let advice = if engine.mesh_role(pod).does_waypoint_ask {
+        "allow that port from the waypoint's pods"
+    } else {
+        "make it ask the agent with a CUSTOM policy before you allow that port, or all its clients reach every port"
+    };
     let message = format!(
-        "other pods connect to {} through the waypoint {gateway}, which is denied on port {HBONE}; allow that \
-         port from the waypoint's pods",
+        "other pods connect to {} through the waypoint {gateway}, which is denied on port {HBONE}; {advice}",
         pod.full_name()
     );
     Some(Finding { policy: blocked_by.policy, rule: None, code: "HbonePortShut", message, selector: None })

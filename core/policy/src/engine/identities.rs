@@ -105,6 +105,7 @@ impl<K: Key> Engine<K> {
             is_remote: !endpoint.local,
             is_proxied: role.has_proxy,
             waypoint: role.waypoint,
+            does_waypoint_ask: role.does_waypoint_ask,
             selectors,
             ports: endpoint.ports.clone(),
             conditions,

@@ -11,6 +11,7 @@ use super::{Engine, Key, labels};
 use crate::form::{Action, Direction, Endpoint, Policy, Rule, Stage, Tier, TierDefault};
 use crate::index::Slot;
 use crate::request::Certificate;
+use crate::waypoint::AskingWaypoints;
 use crate::{Selector, waypoint};
 
 /// The pod or namespace label that selects Istio's data plane mode, and its value for ambient mode (Istio, "Add
@@ -26,14 +27,21 @@ pub(crate) struct MeshRole {
     pub(crate) is_ambient: bool,
     /// The waypoint proxy through which requests reach the pod.
     pub(crate) waypoint: Option<ObjectName>,
+    /// That waypoint checks every request with the agent.
+    pub(crate) does_waypoint_ask: bool,
     /// The waypoint that this pod implements, if it is a waypoint's pod.
     pub(crate) gateway: Option<ObjectName>,
 }
 
 impl MeshRole {
-    /// Returns true if the pod's own proxy or a waypoint checks its incoming requests.
+    /// Returns true if the pod's own proxy or a waypoint checks its incoming requests with the agent.
     pub(crate) fn is_proxied(&self) -> bool {
-        self.has_proxy || self.waypoint.is_some()
+        self.has_proxy || self.does_waypoint_ask
+    }
+
+    /// Returns true if a proxy enforces a policy's conditions on requests.
+    pub(crate) fn has_proxy_for(&self, policy: &Policy) -> bool {
+        self.is_proxied() || self.waypoint.is_some() && policy.is_istios()
     }
 }
 
@@ -44,6 +52,16 @@ impl<K: Key> Engine<K> {
         if std::mem::replace(&mut self.has_service_mesh, is_on) != is_on {
             let pods = self.endpoints.iter().filter(|(_, entry)| !entry.endpoint.is_host());
             self.dirty.extend(pods.map(|(slot, _)| slot));
+        }
+    }
+
+    /// Sets the waypoints that ask the agent. Takes effect at the next [`Engine::settle`].
+    pub(crate) fn set_asking_waypoints(&mut self, asking: AskingWaypoints) {
+        if self.asking_waypoints != asking {
+            self.asking_waypoints = asking;
+            let pods = self.endpoints.iter().filter(|(_, entry)| self.waypoint_of(&entry.endpoint).is_some());
+            let pods: Vec<Slot> = pods.map(|(slot, _)| slot).collect();
+            self.dirty.extend(pods);
         }
     }
 
@@ -62,10 +80,12 @@ impl<K: Key> Engine<K> {
         if !self.has_service_mesh {
             return MeshRole { is_ambient, ..MeshRole::default() };
         }
+        let waypoint = self.waypoint_of(endpoint);
         MeshRole {
             has_proxy: endpoint.has_proxy,
             is_ambient,
-            waypoint: self.waypoint_of(endpoint),
+            does_waypoint_ask: waypoint.as_ref().is_some_and(|it| self.asking_waypoints.contains(it)),
+            waypoint,
             gateway: waypoint::gateway_of(own, namespace),
         }
     }
@@ -86,28 +106,32 @@ impl<K: Key> Engine<K> {
 
     /// Returns the policies that apply to a pod in a direction, in evaluation order.
     ///
-    /// If the pod uses a waypoint, generated ingress policies are added. When a rule matches on HTTP requests, they let
-    /// only the waypoint open tunnels to the pod. Otherwise they exempt the waypoint's tunnels from Istio's policies.
+    /// If the pod uses a waypoint, generated ingress policies are added. They exempt the waypoint's tunnels from Istio's
+    /// policies. When a rule matches on HTTP requests, they deny all other tunnels. They then also exempt the waypoint from
+    /// network policies, but only if it asks the agent.
     pub(crate) fn policies_of_pod(&self, slot: Slot, direction: Direction) -> Vec<Cow<'_, Policy>> {
         let policies = self.policies_of(slot, direction, Stage::Local);
         let mut all: Vec<Cow<'_, Policy>> = policies.into_iter().map(Cow::Borrowed).collect();
-        if direction == Direction::Egress {
+        if direction == Direction::Egress || !self.has_service_mesh {
             return all;
         }
-        let is_used = |tier: &&str| all.iter().any(|policy| policy.tier.name == *tier);
+        let role = self.endpoints.get(slot).map(|entry| self.mesh_role(&entry.endpoint)).unwrap_or_default();
+        let Some(gateway) = &role.waypoint else { return all };
         let mut rules = all.iter().filter_map(|policy| policy.rules(direction)).flatten();
-        let (tiers, at): (Vec<&str>, usize) = if rules.any(|rule| rule.request.is_some()) {
-            (vec![Tier::WAYPOINT], 0)
-        } else {
-            // Insert between Istio's ALLOW and DENY policies. A user's ALLOW policy must stay first in its tier,
-            // because explanations attribute the tier's default deny to the first policy.
-            let allow = all.iter().take_while(|policy| policy.tier.name == Tier::ISTIO_ALLOW);
-            (Tier::ISTIO_TIERS.into_iter().filter(is_used).collect(), allow.count())
-        };
-        let endpoint = self.endpoints.get(slot).filter(|_| !tiers.is_empty()).map(|entry| &entry.endpoint);
-        if let Some(gateway) = endpoint.and_then(|endpoint| self.mesh_role(endpoint).waypoint) {
-            let of_waypoint = tiers.iter().map(|tier| Cow::Owned(waypoint::policy(&gateway, tier)));
-            drop(all.splice(at..at, of_waypoint));
+        let has_http_rules = rules.any(|rule| rule.request.is_some());
+        let generated = |tier, action| Cow::Owned(waypoint::policy(gateway, tier, action));
+        if has_http_rules && role.does_waypoint_ask {
+            all.insert(0, generated(Tier::WAYPOINT, Action::Allow));
+            return all;
+        }
+        // Insert between Istio's ALLOW and DENY policies. A user's ALLOW policy must stay first in its tier,
+        // because explanations attribute the tier's default deny to the first policy.
+        let at = all.iter().take_while(|policy| policy.tier.name == Tier::ISTIO_ALLOW).count();
+        let mut tiers = Tier::ISTIO_TIERS.to_vec();
+        tiers.retain(|tier| all.iter().any(|policy| policy.tier.name == *tier));
+        drop(all.splice(at..at, tiers.into_iter().map(|tier| generated(tier, Action::Pass))));
+        if has_http_rules {
+            all.insert(0, generated(Tier::WAYPOINT, Action::Pass));
         }
         all
     }
@@ -122,7 +146,7 @@ impl<K: Key> Engine<K> {
     /// Returns the pods that a policy selects and whose requests no proxy checks.
     pub(crate) fn pods_without_proxy(&self, policy: &Policy) -> Vec<&Endpoint> {
         let mut pods = self.pods_of(policy);
-        pods.retain(|pod| !self.mesh_role(pod).is_proxied());
+        pods.retain(|pod| !self.mesh_role(pod).has_proxy_for(policy));
         pods
     }
 

@@ -10,7 +10,7 @@ use tartan_model::{Cidr, Family, Name};
 use super::Rulebook;
 use crate::engine::{Key, MeshRole};
 use crate::flow::DEFAULT_CLIENT_PORT;
-use crate::form::{Endpoint, NamedPort, PeerMatch, Policy, PortSet, Ports, Tier, Traffic};
+use crate::form::{Endpoint, NamedPort, PeerMatch, Policy, PortSet, Ports, Traffic};
 use crate::index::{Index, SelectorId};
 use crate::labels::{EndpointLabels, POOLS};
 use crate::occupant::Occupant;
@@ -72,8 +72,7 @@ impl MatchCriteria {
                 }
                 // Such a rule implicitly opens the pod's HBONE tunnel port to its waypoint, and may close the port to
                 // other clients.
-                let is_istio_tier = Tier::ISTIO_TIERS.contains(&policy.tier.name.as_str());
-                let tunnels = (rule.request.is_some() || is_istio_tier).then(waypoint::tunnels);
+                let tunnels = (rule.request.is_some() || policy.is_istios()).then(waypoint::tunnels);
                 for traffic in rule.traffic.iter().flatten().chain(&tunnels) {
                     let ports = [&traffic.server, &traffic.client].into_iter().flat_map(ports_of);
                     all.port_names.extend(ports.filter_map(|ports| match ports {

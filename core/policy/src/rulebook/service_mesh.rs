@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tartan_model::{Cidr, ObjectName};
+use tartan_objects::object::PolicyObject;
 
 use super::{CacheInvalidation, Rulebook};
 use crate::engine::{Changes, IdentityCacheKey, Key};
@@ -16,6 +17,7 @@ use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
 use crate::request::{Certificate, ProxyRequest};
 use crate::request_rules::RequestRules;
+use crate::waypoint::AskingWaypoints;
 
 /// Maximum number of policy-distinct kinds of backend that are evaluated for one Service.
 const MAX_BACKEND_CLASSES: usize = 64;
@@ -115,6 +117,21 @@ impl<K: Key> Rulebook<K> {
     /// Returns the waypoint proxy through which a pod receives requests.
     pub fn waypoint(&self, key: &K) -> Option<ObjectName> {
         self.engine.mesh_role(self.engine.endpoint(key)?).waypoint
+    }
+
+    /// Returns true if a pod's own proxy or its waypoint checks incoming requests with the agent.
+    pub fn is_proxied(&self, key: &K) -> bool {
+        self.engine.endpoint(key).is_some_and(|pod| self.engine.mesh_role(pod).is_proxied())
+    }
+
+    pub(super) fn asking_waypoints(&self) -> AskingWaypoints {
+        let mut asking = AskingWaypoints::default();
+        for object in self.objects() {
+            if let PolicyObject::AuthorizationPolicy(policy) = object.as_ref() {
+                asking.add(policy);
+            }
+        }
+        asking
     }
 
     /// Returns the connections whose requests may have a different verdict since the last call, and resets that record.

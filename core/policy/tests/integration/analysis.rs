@@ -489,6 +489,25 @@ spec: {{podSelector: {{matchLabels: {{app: web}}}}, ingress: [{{ports: [{ports}]
 }
 
 #[test]
+fn lint_ignores_the_implicit_rules_of_istios_policies() {
+    let policy = |name: &str, port: u16| {
+        format!(
+            "---\n{{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {{name: {name}, namespace: shop}}, \
+             spec: {{rules: [{{to: [{{operation: {{ports: ['{port}']}}}}]}}]}}}}\n"
+        )
+    };
+    let network = "---\n{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
+        spec: {policy: true, serviceMesh: true}}\n";
+    let codes = |second: u16| {
+        let text = [PARTIES, network, &policy("a", 80), &policy("b", second)].concat();
+        let found = OfflineCluster::new(&objects(&text)).survey(lint);
+        found.iter().map(|finding| (finding.code, finding.rule)).collect::<Vec<_>>()
+    };
+    assert_eq!(codes(81), []);
+    assert_eq!(codes(80), [("RuleNeverDecides", Some(0))]);
+}
+
+#[test]
 fn lint_finds_blocked_waypoint() {
     let behind = "{team: blue, istio.io/dataplane-mode: ambient, istio.io/use-waypoint: gate}";
     let parties = PARTIES.replace("{team: blue}", behind);

@@ -269,10 +269,92 @@ fn istio_only_conditions_are_left_to_istios_proxy() {
     assert!(closed(&book("envoy", "ALLOW")) && !closed(&book("istio", "ALLOW")));
 }
 
+/// The spec of the policy that makes the waypoint `w` ask the agent.
+const ASKS: &str = "{targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: w}], action: CUSTOM, \
+    provider: {name: tartan}, rules: [{}]}";
+
+/// Returns a rulebook in which `web` uses the waypoint `w`.
+fn behind_waypoint(text: &str) -> Book {
+    let mut book = book(text);
+    book.set_endpoint(&"web", Some(pod("web", WEB, &[(USE_WAYPOINT, "w")])));
+    book.set_endpoint(&"w", Some(pod("w", GATEWAY, &[MANAGED, (GATEWAY_NAME, "w")])));
+    book
+}
+
+#[test]
+fn only_a_waypoint_that_asks_about_every_request_is_admitted() {
+    let by_class = ASKS.replace("Gateway, name: w", "GatewayClass, name: istio-waypoint");
+    let by_service = ASKS.replace("group: gateway.networking.k8s.io, kind: Gateway", "kind: Service");
+    let dry_run = "shop, annotations: {istio.io/dry-run: 'true'}";
+    for (custom, asks) in [
+        (istio_policy("c", ASKS), true),
+        (istio_policy("c", &by_class).replace("shop", "istio-system"), true),
+        (String::new(), false),
+        (istio_policy("c", &by_class), false),
+        (istio_policy("c", &by_service), false),
+        (istio_policy("c", ASKS).replace("shop", "istio-system"), false),
+        (istio_policy("c", ASKS).replace("shop", dry_run), false),
+        (istio_policy("c", &ASKS.replace("name: w", "name: v")), false),
+        (istio_policy("c", &ASKS.replace("tartan", "oauth2-proxy")), false),
+        (istio_policy("c", &ASKS.replace("[{}]", "[{to: [{operation: {paths: [/api]}}]}]")), false),
+        (istio_policy("c", "{action: CUSTOM, provider: {name: tartan}, rules: [{}]}"), false),
+    ] {
+        let book = behind_waypoint(&(to_web(GET_API) + &custom));
+        let is_allowed =
+            |client: &str, port: u16| book.explain(&flow(client, port)).verdict == Verdict::Allow;
+        assert_eq!([is_allowed(GATEWAY, 15008), is_allowed(FRONTEND, 8080)], [asks; 2], "{custom}");
+        let warns = |it: &PolicyWarning| matches!(it, PolicyWarning::NeedsProxy { pods_without_proxy: pods, .. } if !pods.is_empty());
+        assert_eq!(book.warnings().iter().any(warns), !asks, "{custom}");
+    }
+}
+
+#[test]
+fn deleting_the_custom_policy_closes_the_waypoints_tunnels() {
+    let mut book = behind_waypoint(&(to_web(GET_API) + &istio_policy("c", ASKS)));
+    book.put(PolicyObjectKind::AuthorizationPolicy, &"shop/c".parse().unwrap(), None);
+    assert!(book.settle().endpoints.contains("web"));
+    assert_eq!(book.explain(&flow(GATEWAY, 15008)).verdict, Verdict::Deny);
+}
+
+/// A waypoint enforces Istio's HTTP rules by itself, but no network policy.
+#[test]
+fn istio_http_rules_do_not_lead_a_waypoint_past_network_policies() {
+    let target = "targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: w}]";
+    let rules = "[{to: [{operation: {methods: [GET]}}]}, {to: [{operation: {ports: ['9090']}}]}]";
+    let spec = format!("{{{target}, rules: {rules}}}");
+    let mut book = behind_waypoint(&istio_policy("a", &spec));
+    assert_eq!(book.explain(&flow(GATEWAY, 15008)).verdict, Verdict::Allow);
+    assert_eq!(
+        book.explain(&flow(FRONTEND, 15008)).verdict,
+        Verdict::Deny,
+        "the tunnel bypasses the waypoint"
+    );
+    assert_eq!(explained(&book, FRONTEND), (Verdict::Allow, vec!["GET *".to_owned()]));
+    put(&mut book, &to_web("{action: Allow, source: {selector: app == 'frontend'}}"));
+    assert_eq!(book.explain(&flow(GATEWAY, 15008)).verdict, Verdict::Deny);
+}
+
+#[test]
+fn policy_for_an_ingress_gateway_selects_its_pods() {
+    let target = "targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: edge}]";
+    let spec = format!("{{{target}, rules: [{{to: [{{operation: {{ports: ['80']}}}}]}}]}}");
+    let mut book = book(&(istio_policy("nothing", "{}") + &istio_policy("edge", &spec)));
+    for (labels, expected) in [
+        ([(GATEWAY_NAME, "edge"), (PROXY_LABEL, "istio")], true),
+        ([(GATEWAY_NAME, "other"), (PROXY_LABEL, "istio")], false),
+        ([(GATEWAY_NAME, "edge"), ("vendor", "other")], false),
+        ([(GATEWAY_NAME, "edge"), (PROXY_LABEL, "none")], false),
+    ] {
+        book.set_endpoint(&"web", Some(pod("web", WEB, &labels)));
+        let is_open = |port: u16| book.explain(&flow(OUTSIDE, port)).verdict == Verdict::Allow;
+        assert_eq!([80, 81].map(is_open), [expected, false], "{labels:?}");
+    }
+}
+
 #[test]
 fn clients_cannot_bypass_a_waypoint() {
     let (managed, controller) = MANAGED;
-    let mut book = book(&to_web(GET_API));
+    let mut book = book(&(to_web(GET_API) + &istio_policy("c", ASKS)));
     book.set_endpoint(&"web", Some(pod("web", WEB, &[])));
     book.set_endpoint(&"w", Some(pod("w", GATEWAY, &[(managed, controller), (GATEWAY_NAME, "w")])));
     let tunnel = |book: &Book, client: &str| book.explain(&flow(client, 15008));

@@ -31,6 +31,18 @@ spec:
     http: {methods: [GET], paths: [{prefix: /orders}]}
 ";
 
+/// Makes Istio configure the waypoint to ask the agent.
+const ASKS: &str = "
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: tartan, namespace: shop}
+spec:
+  targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: waypoint}]
+  action: CUSTOM
+  provider: {name: tartan}
+  rules: [{}]
+";
+
 #[test]
 fn waypoint_authorizes_requests_for_its_pods() {
     let pods = [
@@ -44,6 +56,11 @@ fn waypoint_authorizes_requests_for_its_pods() {
     let [server, waypoint] = ["shop/orders", "shop/waypoint"].map(|pod| mesh.at(pod, HBONE));
     let certificates = mesh.pki.folder();
     let _server = mesh.start("shop/orders", &config::application(HBONE));
+    assert!(!is_connected(&mesh.netns("shop/waypoint"), server), "this waypoint would forward every request");
+    let status = mesh.lab.verb("n1", &["status"]).stdout;
+    assert!(status.contains("CUSTOM"), "{status}");
+    policies::apply(&mesh.lab, ASKS);
+    assert!(!mesh.lab.verb("n1", &["status"]).stdout.contains("CUSTOM"));
     let _waypoint = mesh.start("shop/waypoint", &config::waypoint(certificates, "waypoint", server.ip()));
     let clients = [("shop/frontend", "frontend"), ("jobs/batch", "batch")];
     let _ztunnels = clients.map(|(pod, account)| {

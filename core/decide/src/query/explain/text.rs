@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use tartan_api::explain::{Explanation, Layer, Step};
 use tartan_model::{Direction, Verdict};
+use tartan_objects::object::PolicyObjectKind;
 use tartan_policy::explain::{self as compiler, Flow};
 use tartan_policy::form::{Action, Kind};
 use tartan_policy::request::Certificate;
@@ -184,12 +185,17 @@ fn missing_proxy(world: &World, flow: &Flow, explanation: &compiler::Explanation
     if !world.networks.has_service_mesh() {
         return Some("layer 7 rules match nothing without serviceMesh: true in the ClusterNetwork");
     }
-    let has_proxy = |pod: &EndpointId| {
-        let has_own = world.policy.engine().endpoint(pod).is_some_and(|endpoint| endpoint.has_proxy);
-        has_own || world.policy.rulebook().waypoint(pod).is_some()
-    };
-    let all_have_proxy = pods.iter().all(has_proxy);
-    (!all_have_proxy).then_some("layer 7 rules match nothing, because the pod has no proxy")
+    let rulebook = world.policy.rulebook();
+    let pod = pods.iter().find(|pod| !rulebook.is_proxied(pod))?;
+    if rulebook.waypoint(pod).is_none() {
+        return Some("layer 7 rules match nothing, because the pod has no proxy");
+    }
+    let is_network_policy =
+        |step: &compiler::Step| step.policy.kind != Kind::Object(PolicyObjectKind::AuthorizationPolicy);
+    let is_unchecked = explanation.steps.iter().any(|step| needs_proxy(step) && is_network_policy(step));
+    is_unchecked.then_some(
+        "layer 7 rules match nothing, because no CUSTOM policy makes the pod's waypoint ask the agent",
+    )
 }
 
 /// Returns a hint if the connection is denied and rules for service accounts could not match, because the client's

@@ -6,6 +6,7 @@ use std::path::Path;
 use serde_json::{Map, Value};
 use tartan_api::explain::{RuleName, SourceLocation};
 use tartan_api::verb::LintRow;
+use tartan_objects::istio::PROXY_PORTS;
 use tartan_objects::meta::Source;
 use tartan_objects::object::{self, AliasBudget};
 
@@ -96,15 +97,23 @@ fn gap(key: &str, value: &Value) -> Option<Gap> {
     // In annotations, the same keys have a prefix that ends with `/`, and all values are strings.
     let text = value.as_str().map(str::trim);
     // In Helm's values a single port may be a number.
-    let leads_past = |ports: fn(&str) -> bool| value.is_number() || text.is_some_and(ports);
+    let ports = text.map(str::to_owned).or_else(|| value.as_number().map(ToString::to_string));
     match key.rsplit('/').next()? {
         "failOpen" | "failure_mode_allow" | "failureModeAllow" => {
             (value.as_bool() == Some(true) || text == Some("true")).then_some(Gap::FailsOpen)
         }
-        "excludeInboundPorts" => leads_past(|ports| !ports.is_empty()).then_some(Gap::PortsPastProxy),
-        "includeInboundPorts" => leads_past(|ports| ports != "*").then_some(Gap::PortsPastProxy),
+        "excludeInboundPorts" => {
+            ports.is_some_and(|ports| has_application_port(&ports)).then_some(Gap::PortsPastProxy)
+        }
+        "includeInboundPorts" => ports.is_some_and(|ports| ports != "*").then_some(Gap::PortsPastProxy),
         _ => is_off_for_route(key, value).then_some(Gap::OffForRoute),
     }
+}
+
+/// Returns true if a list has a port other than the proxy's own, which Istio's injector excludes for every pod.
+fn has_application_port(ports: &str) -> bool {
+    let mut listed = ports.split(',').map(str::trim).filter(|port| !port.is_empty());
+    listed.any(|port| !port.parse().is_ok_and(|port| PROXY_PORTS.contains(&port)))
 }
 
 /// Returns true if a route's per-filter settings disable the ext_authz filter, through either `ExtAuthzPerRoute` or the generic
@@ -174,7 +183,7 @@ mod tests {
             (format!("{{data: {{mesh: '{provider}'}}}}"), "AuthorizerFailsOpen"),
             ("{typed_config: {failure_mode_allow: true}}".into(), "AuthorizerFailsOpen"),
             (policy("[{to: [{operation: {paths: [/admin]}}]}]"), "AuthorizerAskedInPart"),
-            (pod("traffic.sidecar.istio.io/excludeInboundPorts: '9090'"), "PortsPastProxy"),
+            (pod("traffic.sidecar.istio.io/excludeInboundPorts: '15020,9090'"), "PortsPastProxy"),
             (pod("traffic.sidecar.istio.io/includeInboundPorts: '80,443'"), "PortsPastProxy"),
             ("{global: {proxy: {excludeInboundPorts: 9090}}}".into(), "PortsPastProxy"),
             (route("x", "ExtAuthzPerRoute"), "AuthorizerOffForRoute"),
@@ -187,6 +196,7 @@ mod tests {
             "{global: {proxy: {excludeInboundPorts: '', includeInboundPorts: '*'}}}",
             "{data: {readme: 'failOpen: true is a bad idea'}}",
             &route("envoy.filters.http.cors", "FilterConfig"),
+            &pod("traffic.sidecar.istio.io/excludeInboundPorts: '15020'"),
             &policy("[{}]"),
             &policy("[{to: [{operation: {paths: [/admin]}}]}, {from: []}]"),
         ] {

@@ -78,7 +78,8 @@ pub(crate) fn address_in_use_twice(world: &World, endpoint: &Endpoint) -> Option
             let mut published = world.workloads.published_by(&node).map(|(_, published)| published);
             let other = published.find(|other| {
                 let is_same_pod = other.pod == endpoint.pod && other.mac == Some(endpoint.mac);
-                other.network == network.name && other.addresses.contains(address) && !is_same_pod
+                let is_claim = other.mac.is_some() && other.network == network.name;
+                is_claim && other.addresses.contains(address) && !is_same_pod
             })?;
             Some(Condition::AddressInUseTwice {
                 address: *address,

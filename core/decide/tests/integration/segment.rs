@@ -308,6 +308,18 @@ fn remote_pod_cannot_take_local_address_and_conflict_is_reported() {
     assert_eq!(rows(&world, &["neighbor 10.32.0.1", "portmac 02:74"]), [""; 0]);
 }
 
+/// Only an entry with a MAC address is in the segment. Others make no scope dirty, so no decision may depend on them.
+#[test]
+fn entry_without_a_mac_address_is_no_duplicate() {
+    let mut world = world(2, "");
+    attach(&mut world, "web", &["10.32.1.7"]).unwrap();
+    publish(&mut world, 2, "web", ("10.32.1.7", WEB, 9000));
+    let moved = world.workloads.published_at(&id(2), &key("web")).unwrap().clone();
+    let other = PublishedEndpoint { pod: "default/db".parse().unwrap(), mac: None, ..moved };
+    world.apply(Update::Endpoint(id(2), key("db"), Some(other))).unwrap();
+    assert_eq!(world.decide(&Scope::Endpoint(key("web"))).conditions, []);
+}
+
 fn request(address: &str) -> AddressRequest {
     AddressRequest {
         pod: "default/web".parse().unwrap(),

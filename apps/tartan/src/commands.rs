@@ -261,7 +261,7 @@ fn policies(shared: &Shared, verb: PolicyVerb) -> Result<ExitCode> {
         PolicyVerb::Lint { unused, .. } if unused.unused => policy::unused::run(shared, &unused),
         PolicyVerb::Lint { objects, .. } => {
             let findings = policy::lint(agent, &objects)?;
-            shared.show(&findings, || table::render(&findings))?;
+            shared.show(&findings, || table::render(&findings) + &policy::fixes(&findings))?;
             Ok(exit_code(findings.is_empty()))
         }
         PolicyVerb::Test { expected, objects } => policy::test::run(shared, &expected, &objects),

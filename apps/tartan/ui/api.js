@@ -3,7 +3,8 @@
 /**
  * @typedef {"pod" | "unknown-pod" | "node" | "outside"} Kind
  * @typedef {{kind: Kind, namespace: string | null, workload: string | null, node: string | null, name?: string | null, lookup_expired?: boolean}} Party
- * @typedef {Party & {labels: Record<string, string>}} Workload
+ * @typedef {{method: string, path: string}} ProxiedRequest
+ * @typedef {Party & {labels: Record<string, string>, requests?: ProxiedRequest[]}} Workload
  * @typedef {Party & {address: string, port: number | null, pod: string | null, service?: string | null}} End
  */
 
@@ -32,7 +33,7 @@
  * @typedef {Decision & {
  *   start: string | null, end: string | null, protocol: string, source: End, destination: End,
  *   policy_known: boolean, bytes_sent: number | null, bytes_received: number | null, path: string | null,
- *   outcome: "established" | "refused" | "unanswered" | null,
+ *   outcome: "established" | "refused" | "unanswered" | null, request?: ProxiedRequest,
  * }} Flow
  */
 

@@ -1,7 +1,7 @@
 // The panel beside the map: the edges with a problem, the edges of a selection, or the explanation of one edge.
 
 import { html, placeholder } from "./dom.js";
-import { bytes, clock, counted, isCurrentDenial, isStagedDenial, partyName, port, ruleName, serverName } from "./format.js";
+import { bytes, clock, counted, isCurrentDenial, isStagedDenial, partyName, port, requestName, ruleName, serverName } from "./format.js";
 
 /** @import { Edge, Explained, Explanation, Rule, Step, Workload } from "./api.js" */
 
@@ -100,6 +100,7 @@ export function explanation(edge, answer) {
       ...fact("From", ...end(edge.source)),
       ...fact("To", ...end(edge.destination)),
       ...fact("Port", port(edge.port, edge.protocol)),
+      ...(edge.destination.requests ? fact("Requests", edge.destination.requests.slice(0, 10).map(requestName).join(", ")) : []),
       ...fact("Seen", `${amount(edge)}${traffic}, from ${clock(edge.first)} to ${clock(edge.ended ?? edge.last)}`),
       ...(edge.failure ? fact("Failure", html("span", { class: "failure" }, edge.failure)) : []),
       ...(isStagedDenial(edge) ? fact("Staged", "staged policies would deny this") : []),

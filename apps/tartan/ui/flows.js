@@ -2,14 +2,14 @@
 
 import { verdictChip } from "./details.js";
 import { html, table } from "./dom.js";
-import { bytes, clock, partyName, port, ruleName } from "./format.js";
+import { bytes, clock, partyName, port, requestName, ruleName } from "./format.js";
 
-/** @import { Edge, End, Flow } from "./api.js" */
+/** @import { Edge, End, Flow, ProxiedRequest } from "./api.js" */
 
 const COLUMNS = ["Started", "Source", "Destination", "Port", "Result", "Policy", "Sent", "Received", "State", "Path"];
 
-/** @param {Edge | Flow} traffic @param {number | null} port */
-const keyOf = ({ source, destination, protocol, verdict }, port) => [partyName(source), partyName(destination), destination.lookup_expired, protocol, port, verdict].join(" ");
+/** @param {(Edge | Flow) & {request?: ProxiedRequest}} traffic @param {number | null} port */
+const keyOf = ({ source, destination, protocol, verdict, request }, port) => [partyName(source), partyName(destination), destination.lookup_expired, "requests" in destination || request !== undefined, protocol, port, verdict].join(" ");
 
 /** @param {Flow} flow @param {Edge} edge */
 export const belongsTo = (flow, edge) => keyOf(flow, flow.destination.port) === keyOf(edge, edge.port);
@@ -45,12 +45,12 @@ export function flowTable(flows, edges) {
       html("td", { title: flow.start }, flow.start === null ? "earlier" : clock(flow.start)),
       endCell(flow.source),
       endCell(flow.destination),
-      html("td", {}, port(flow.destination.port, flow.protocol)),
+      flow.request ? twoLines(port(flow.destination.port, flow.protocol), requestName(flow.request)) : html("td", {}, port(flow.destination.port, flow.protocol)),
       html("td", {}, id === undefined ? verdict : html("button", { type: "button", class: "plain", title: "Explain", "data-select": `edge:${id}` }, verdict, isDenied && html("span", { class: "why" }, " Why?")), isStaged && html("span", { class: "detail staged" }, "staged: denied")),
       flow.policy === null ? html("td", { class: "muted" }, flow.policy_known ? "no policy applies" : "unknown") : twoLines(flow.policy, ruleName(flow)),
       html("td", { class: "number" }, bytes(flow.bytes_sent)),
       html("td", { class: "number" }, bytes(flow.bytes_received)),
-      html("td", {}, flow.end === null ? "open" : isDenied ? "dropped" : "closed"),
+      html("td", {}, flow.request ? "asked" : flow.end === null ? "open" : isDenied ? "dropped" : "closed"),
       html("td", {}, pathOf(flow)),
     );
   };

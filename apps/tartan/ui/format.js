@@ -1,6 +1,6 @@
 // Formats names and numbers.
 
-/** @import { Decision, Edge, Party } from "./api.js" */
+/** @import { Decision, Edge, Party, ProxiedRequest } from "./api.js" */
 
 /** @param {number} count @param {string} noun */
 export const counted = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
@@ -21,6 +21,9 @@ export function clock(time) {
 
 /** @param {number | null} number @param {string} protocol */
 export const port = (number, protocol) => (number === null ? protocol : `${number}/${protocol}`);
+
+/** @param {ProxiedRequest} request */
+export const requestName = ({ method, path }) => (method ? `${method} ${path}` : "proxied");
 
 /** @param {Party} party */
 export function partyName(party) {

@@ -301,6 +301,7 @@ impl<K: NodeKernel> Agent<K> {
         }
         self.flows.poll(self.state.world(), now);
         self.flows.record_denials(self.state.world(), &denied);
+        self.flows.record_requests(self.state.world(), &self.proxies, now);
         self.lookups.note_denials(&denied);
     }
 

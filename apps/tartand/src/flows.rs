@@ -23,11 +23,15 @@ pub(crate) use recorder::Recorder;
 use crate::kernel::NodeKernel;
 use crate::monitor::{Conditions, Context, Monitored, Samples};
 use crate::poll::{PollSet, Wakeup};
+use crate::proxies::Proxies;
 use crate::reply::{error_chain, failure};
 use crate::state::unix_micros;
 
 /// Delay before a failed start of the recorder is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Interval at which the requests of proxies are recorded.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
 enum State {
     /// The initial sync is not complete.
@@ -43,13 +47,15 @@ enum State {
 /// Starts and stops the [`Recorder`].
 pub(crate) struct FlowLog {
     state: State,
+    /// The time at which the requests of proxies are next recorded, if there are any proxies.
+    requests_at: Option<Instant>,
     /// `None` in a simulated agent.
     pub(crate) archive: Option<Arc<Archive>>,
 }
 
 impl FlowLog {
     pub(crate) fn new() -> FlowLog {
-        FlowLog { state: State::Starting, archive: None }
+        FlowLog { state: State::Starting, requests_at: None, archive: None }
     }
 
     /// Saves the history and exports the last records. Call this before the recorder stops.
@@ -69,7 +75,10 @@ impl FlowLog {
 
     pub(crate) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
         match &self.state {
-            State::Active(recorder) => recorder.register(polls),
+            State::Active(recorder) => {
+                recorder.register(polls);
+                polls.tick_at(self.requests_at);
+            }
             State::Failed { retry_at, .. } => polls.tick_at([*retry_at]),
             State::Starting | State::Disabled(_) => {}
         }
@@ -97,6 +106,15 @@ impl FlowLog {
     pub(crate) fn record_denials(&mut self, world: &World, denials: &[Denial]) {
         if let State::Active(recorder) = &mut self.state {
             denials.iter().for_each(|denial| recorder.record_denial(world, denial));
+        }
+    }
+
+    /// Records the requests that proxies have asked about, if that is due.
+    pub(crate) fn record_requests(&mut self, world: &World, proxies: &Proxies, now: Instant) {
+        let State::Active(recorder) = &mut self.state else { return };
+        if self.requests_at.is_none_or(|due| now >= due) {
+            recorder.record_requests(world, proxies.take_asked());
+            self.requests_at = (proxies.answered() > 0).then(|| now + REQUEST_INTERVAL);
         }
     }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tartan_decide::{CacheInvalidation, RefusedRequest, Update, query};
 use tartan_model::{AttachmentKey, Endpoint};
 
-use crate::authorizer::Authorizer;
+use crate::authorizer::{AskedRequests, Authorizer};
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::monitor::{Context, Monitored, Samples};
 use crate::pods::open_pod_netns;
@@ -140,6 +140,11 @@ impl Proxies {
     /// Returns the number of pods whose authorization socket is open.
     pub(crate) fn answered(&self) -> usize {
         self.held.len()
+    }
+
+    /// Returns the requests that proxies have asked about since the last call.
+    pub(crate) fn take_asked(&self) -> AskedRequests {
+        self.authorizer.take_asked()
     }
 
     /// Returns the recently denied requests. Their times are relative to `start`.

@@ -126,6 +126,9 @@ pub struct Explanation {
     /// The source address that the server sees, if the client's node masquerades the connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub masquerade_address: Option<IpAddr>,
+    /// How Istio carries the connection, if one of its ends is in the mesh.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_mesh: Option<String>,
 }
 
 /// Whether a pod's DNS lookups let a rule by name allow a server.
@@ -163,7 +166,7 @@ pub enum ProbeOutcome {
     Rejected,
     /// No reply arrived, although the protocol requires one.
     TimedOut,
-    /// No reply to a UDP datagram arrived. This proves nothing, because a server may ignore the datagram.
+    /// The probe proves nothing: a server may ignore a UDP datagram, and a mesh's proxy accepts every connection.
     Inconclusive,
 }
 

@@ -3,10 +3,12 @@
 //! Times are in milliseconds since the Unix epoch, on the clock of the responding node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, DomainName, Path};
+use tartan_objects::http::HttpRequest;
 use tartan_objects::object::Object;
 
 use crate::explain::{RuleName, Side, Verdict};
@@ -230,6 +232,38 @@ pub struct Party {
     /// The source address that this server sees, if an egress gateway translates the client's connections.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress_address: Option<IpAddr>,
+    /// The requests to this server that a proxy has asked about. They are logged apart from the connections that carry them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub requests: BTreeSet<ProxiedRequest>,
+    /// Set if the connection is an Istio tunnel whose ports nothing checks: the server's ports that have a name or a Service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tunnel_ports: Option<BTreeSet<u16>>,
+}
+
+/// A request that a proxy has asked the agent about. Both fields are empty for a connection that is not HTTP.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ProxiedRequest {
+    pub method: String,
+    /// The path without the query string.
+    pub path: String,
+}
+
+impl ProxiedRequest {
+    pub fn http(&self) -> Option<HttpRequest> {
+        let request =
+            HttpRequest { method: self.method.clone(), path: self.path.clone(), host: String::new() };
+        (!self.method.is_empty()).then_some(request)
+    }
+}
+
+impl fmt::Display for ProxiedRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.method.is_empty() {
+            f.write_str("proxied")
+        } else {
+            write!(f, "{} {}", self.method, self.path)
+        }
+    }
 }
 
 impl Party {
@@ -373,6 +407,9 @@ pub struct Sum {
     /// The [other names](Party::other_names) that the server had in any of the connections.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub other_names: BTreeSet<DomainName>,
+    /// A sample of the [requests](Party::requests), if the sum is about those.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub requests: BTreeSet<ProxiedRequest>,
     pub totals: Totals,
     #[serde(default)]
     pub outcome: Option<Outcome>,
@@ -447,6 +484,9 @@ pub struct EvaluationQuery {
     /// For each connection, where its destination was translated.
     #[serde(default)]
     pub entrances: Vec<Option<Entrance>>,
+    /// The connections that stand for a request that a proxy has asked about, by their index.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub requests: Vec<(usize, ProxiedRequest)>,
 }
 
 /// The node, and the address of a Service or a published port, through which a client has reached a pod.

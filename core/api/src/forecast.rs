@@ -106,6 +106,9 @@ pub struct LintRow {
     pub rule: RuleName,
     /// A description of the problem and how to fix it.
     pub message: String,
+    /// YAML documents that solve the problem.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fixes: Vec<String>,
 }
 
 /// An edge of the policy graph: the allowed connections from one group to another.

@@ -22,6 +22,7 @@ mod route;
 pub mod rpc;
 pub mod services;
 pub mod verb;
+pub mod workload;
 
 /// The version that every program of this release reports.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

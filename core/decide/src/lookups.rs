@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tartan_api::flows::Party;
 use tartan_lookups::{ClientSettings, Lifetime, Lookup, LookupSource};
 use tartan_model::{DomainName, Endpoint, NAME_SERVERS, NameSet, NetworkName, PodName};
+use tartan_objects::istio::ROOT_NAMESPACE;
 use tartan_objects::network::{LOOKUP_GRACE_SECONDS, Network};
 use tartan_policy::explain::Flow;
 
@@ -58,8 +59,10 @@ pub fn changed_lookup_clients(
     world: &World,
     dirty: &BTreeSet<Scope>,
 ) -> Option<BTreeMap<IpAddr, ClientSettings>> {
-    // The defaults do not cover the pods of a deleted network.
-    if clients(world).any(|endpoint| world.networks.get(&endpoint.network).is_none()) {
+    // The defaults do not cover the pods of a deleted network, and ztunnel's settings depend on all pods.
+    if clients(world)
+        .any(|endpoint| world.networks.get(&endpoint.network).is_none() || is_ztunnel(world, endpoint))
+    {
         return None;
     }
     let mut namespaces = BTreeSet::new();
@@ -117,7 +120,32 @@ fn clients_of(world: &World, endpoints: &[&Endpoint]) -> BTreeMap<IpAddr, Client
         };
         clients.extend(endpoint.addresses.iter().map(|address| (*address, settings.clone())));
     }
+    let ztunnels = endpoints.iter().filter(|endpoint| is_ztunnel(world, endpoint));
+    for address in ztunnels.flat_map(|endpoint| &endpoint.addresses) {
+        share_lookups(&mut clients, *address);
+    }
     clients
+}
+
+/// Returns true for Istio's node proxy, in the namespaces in which Istio's guides install it.
+fn is_ztunnel(world: &World, endpoint: &Endpoint) -> bool {
+    [ROOT_NAMESPACE, "kube-system"].contains(&endpoint.pod.namespace.as_str())
+        && world.workloads.labels_of(endpoint).get("app").is_some_and(|app| app.as_str() == "ztunnel")
+}
+
+/// Makes ztunnel's lookups count for the pods with rules by name. It resolves the hosts of ServiceEntries itself, and then
+/// connects from the pod's address.
+fn share_lookups(clients: &mut BTreeMap<IpAddr, ClientSettings>, ztunnel: IpAddr) {
+    let (mut addresses, mut sets) = (BTreeSet::new(), BTreeMap::new());
+    for (address, settings) in clients.iter().filter(|(_, settings)| !settings.sets.is_empty()) {
+        addresses.insert(*address);
+        sets.extend(settings.sets.iter().map(|set| (set.id, set.clone())));
+    }
+    let Some(settings) = clients.get_mut(&ztunnel) else { return };
+    addresses.extend(&settings.addresses);
+    settings.addresses = addresses.into_iter().collect();
+    // Only the answers to a pod with names are held until their addresses are allowed.
+    settings.sets = sets.into_values().collect();
 }
 
 /// Returns the local pod that has an address.

@@ -64,7 +64,7 @@ pub use explain::service::{ServiceTargets, service_targets};
 pub use explain::{explain, explain_service, looked_up, service_named};
 pub use fast_path::{NoFastPath, fast_path, pod_link, tracks_connections};
 pub use flows::{
-    DeniedPacket, NoFlowLog, describe_connection, describe_denial, describe_new_connection,
+    DeniedPacket, NoFlowLog, describe_connection, describe_denial, describe_new_connection, describe_request,
     evaluate_connections, evaluate_with_stand_ins, logged_ranges, node_and_name_at, published_ports,
 };
 pub use forecast::{

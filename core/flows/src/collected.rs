@@ -11,11 +11,12 @@ use tartan_api::flows::{
 };
 use tartan_model::ProtocolNumber;
 
+use crate::requests;
 use crate::rows::{DecisionRow, EndRow, FlowRow, RowVerdict};
 use crate::sums::{MAX_ADDRESSES, added};
 
 /// The ends, the decision, the protocol and port, and the flags of a [`Sum`].
-type Key = ([usize; 2], usize, (u8, u16), Crossing, Option<Outcome>, [bool; 4]);
+type Key = ([usize; 2], usize, (u8, u16), Crossing, Option<Outcome>, [bool; 5]);
 
 /// The sums of collected records.
 #[derive(Debug)]
@@ -73,12 +74,14 @@ impl Collected {
         // it then counts as answered.
         let is_answered = row.outcome.map_or(row.bytes_received != Some(0), |it| !it.is_failure());
         let (is_translated, is_incidental) = (row.destination.service.is_some(), row.incidental);
-        let flags = [is_answered, is_translated, is_incidental, client.address.is_ipv4()];
+        let flags =
+            [is_answered, is_translated, is_incidental, client.address.is_ipv4(), row.request.is_some()];
         let sum = self
             .sums
             .entry((parties, decision, (protocol, port), crossing, row.outcome, flags))
             .or_insert(Sum {
                 other_names: [].into(),
+                requests: [].into(),
                 frontends: [].into(),
                 parties,
                 decision,
@@ -93,6 +96,7 @@ impl Collected {
                 is_translated,
                 cause: None,
             });
+        requests::sample(&mut sum.requests, &row.request.iter().cloned().collect());
         let first = start.unwrap_or(last);
         let is_counted = first >= self.counted_since_ms;
         let bytes = |count: Option<u64>| count.filter(|_| !is_counted && end.is_some()).unwrap_or(0);
@@ -164,6 +168,8 @@ fn party(end: &EndRow) -> Party {
         other_names: end.other_names.clone(),
         is_lookup_expired: end.is_lookup_expired,
         egress_address: end.egress_address,
+        requests: [].into(),
+        tunnel_ports: end.tunnel_ports.clone(),
     }
 }
 

@@ -11,7 +11,7 @@ use tartan_api::flows::{ConnectionKey, Decision, Description, Party, PartyKind};
 use tartan_model::Path;
 
 use crate::interner::{Interner, Shared};
-use crate::workload::{stable_labels, workload_name};
+use tartan_api::workload::{stable_labels, workload_name};
 
 /// Maximum number of remembered descriptions. When it is reached, the older half is dropped.
 const MAX_VERSIONS: usize = 16_384;
@@ -136,12 +136,17 @@ impl Descriptions {
         let since = if since_ms == 0 { Since::Before(self.started_ms) } else { Since::Exactly(since_ms) };
         let Some(name) = &party.pod else {
             // Each combination of other names would get a sum of its own.
-            let workload = self.parties.intern(Party { other_names: BTreeSet::new(), ..party.clone() });
+            let workload = self.parties.intern(Party {
+                other_names: BTreeSet::new(),
+                requests: BTreeSet::new(),
+                ..party.clone()
+            });
             let party = self.parties.intern(party);
             return End { pod: party.clone(), workload, previous: party, since: Since::Exactly(0) };
         };
         party.workload = Some(workload_name(name, &party.labels));
-        let workload = Party { pod: None, node: None, labels: stable_labels(&party.labels), ..party.clone() };
+        let labels = stable_labels(&party.labels);
+        let workload = Party { pod: None, node: None, labels, requests: BTreeSet::new(), ..party.clone() };
         let previous = Party { kind: PartyKind::UnknownPod, node: party.node.clone(), ..Party::default() };
         End {
             pod: self.parties.intern(Party { labels: BTreeMap::new(), ..party }),

@@ -12,6 +12,7 @@ use tartan_model::{DomainName, ProtocolNumber};
 
 use crate::Flow;
 use crate::filter::DNS_PORT;
+use crate::requests;
 use crate::sums::{MAX_ADDRESSES, added};
 
 /// An edge has recovered once connections have succeeded for this long after its last failure.
@@ -142,8 +143,8 @@ type Identity<'a> = (PartyKind, Option<&'a str>, Option<&'a str>, Option<&'a str
 /// A server's latest name, and whether its lookup had expired.
 type DnsName<'a> = (Option<&'a DomainName>, bool);
 
-/// The ends, the protocol and port, and whether the connections were denied.
-type EdgeKey<'a> = (Identity<'a>, Identity<'a>, (u8, u16), bool);
+/// The ends, the protocol and port, whether the traffic was denied, and whether it consists of requests.
+type EdgeKey<'a> = (Identity<'a>, Identity<'a>, (u8, u16), [bool; 2]);
 
 fn identity(party: &Party) -> Identity<'_> {
     (
@@ -183,6 +184,7 @@ impl Accumulator {
             *newest = times;
             (edge.latest, edge.rule) = (sum.latest, decision.rule.clone());
         }
+        requests::sample(&mut edge.destination.requests, &sum.requests);
         edge.matched.extend(decision.matched.iter().cloned());
         edge.addresses.extend(&sum.addresses);
         edge.has_more_addresses |= sum.addresses.len() >= MAX_ADDRESSES;
@@ -280,7 +282,12 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
             common.retain(|key, value| party.labels.get(key) == Some(value));
         }
         let port = (sum.latest.protocol, sum.latest.server.port());
-        let key = (identity(source), identity(destination), port, decision.verdict == Verdict::Deny);
+        let key = (
+            identity(source),
+            identity(destination),
+            port,
+            [decision.verdict == Verdict::Deny, !sum.requests.is_empty()],
+        );
         if sum.is_translated && sum.crossing != Crossing::Local {
             passed_on.insert((Some(report.node.as_str()), identity(destination), port));
         }

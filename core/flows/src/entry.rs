@@ -1,9 +1,10 @@
 //! A connection together with its description.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tartan_api::explain::Verdict;
-use tartan_api::flows::{ConnectionKey, Crossing, Decision, FlowQuery, Outcome, Party};
+use tartan_api::flows::{ConnectionKey, Crossing, Decision, FlowQuery, Outcome, Party, ProxiedRequest};
 use tartan_dataplane::policy::Epoch;
 use tartan_dataplane::{ConnectionOrigin, TrackedConnection};
 use tartan_model::ProtocolNumber;
@@ -42,6 +43,11 @@ impl Entry {
         denied_in: Option<Epoch>,
     ) -> Entry {
         Entry { connection, described, denied_in, read_ms: 0 }
+    }
+
+    /// Returns the request that the entry stands for. The set is empty for a connection.
+    pub(crate) fn requests(&self) -> &BTreeSet<ProxiedRequest> {
+        &self.described.ends[1].pod.requests
     }
 
     pub(crate) fn is_denial(&self) -> bool {

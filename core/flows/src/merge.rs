@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use tartan_api::explain::Verdict;
-use tartan_api::flows::{Decision, FlowReport, Outcome, Party, PartyKind, Record, Tuple};
+use tartan_api::flows::{Decision, FlowReport, Outcome, Party, PartyKind, ProxiedRequest, Record, Tuple};
 use tartan_model::Path;
 
 /// Records with the same addresses belong to the same connection if their periods are at most this far apart. This allows for
@@ -18,12 +18,14 @@ pub struct Sighting {
     is_denial: bool,
     tuple: Tuple,
     start: Option<u64>,
+    request: Option<ProxiedRequest>,
 }
 
 impl Sighting {
     fn digest(&self) -> u64 {
-        let Sighting { node, is_denial, tuple: Tuple { protocol, client, server }, start } = self;
-        digest(&format!("{node} {is_denial} {protocol} {client} {server} {}", start.unwrap_or(0)))
+        let Sighting { node, is_denial, tuple: Tuple { protocol, client, server }, start, request } = self;
+        let request = request.as_ref().map(ToString::to_string).unwrap_or_default();
+        digest(&format!("{node} {is_denial} {protocol} {client} {server} {}{request}", start.unwrap_or(0)))
     }
 }
 
@@ -100,7 +102,8 @@ pub fn merge_records<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> V
     // Sort the first node on a connection's path first, because it knows the client's real address and the Service.
     all.sort_by_key(|seen| (seen.record.is_denial, !seen.is_local(0), seen.is_local(1), seen.record.start));
     let mut by_tuple: HashMap<Tuple, Vec<(usize, &Seen<'a>)>> = HashMap::new();
-    for (index, seen) in all.iter().enumerate() {
+    // Only the node of the proxy logs a request.
+    for (index, seen) in all.iter().enumerate().filter(|(_, seen)| seen.request().is_none()) {
         by_tuple.entry(seen.record.original).or_default().push((index, seen));
     }
     let mut is_used = vec![false; all.len()];
@@ -111,7 +114,7 @@ pub fn merge_records<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> V
         }
         let mut flow = first.flow();
         // A node that forwards a NodePort changes the addresses again.
-        let mut hops = vec![first];
+        let mut hops = Vec::from_iter(first.request().is_none().then_some(first));
         while let Some(hop) = hops.pop() {
             let Record { original, translated, .. } = *hop.record;
             // Policies see a packet after destination NAT, and before masquerading.
@@ -161,6 +164,10 @@ impl<'a> Seen<'a> {
         self.parties.get(end).is_some_and(|party| party.node.as_deref() == Some(self.node))
     }
 
+    fn request(&self) -> Option<&'a ProxiedRequest> {
+        self.parties[1].requests.first()
+    }
+
     fn overlaps(&self, other: &Seen<'_>) -> bool {
         let begins_in_time = |one: &Record, other: &Record| {
             one.start
@@ -194,7 +201,13 @@ impl<'a> Seen<'a> {
 
     fn sighting(&self) -> Sighting {
         let Record { is_denial, original, start, .. } = *self.record;
-        Sighting { node: self.node.into(), is_denial, tuple: original, start }
+        Sighting {
+            node: self.node.into(),
+            is_denial,
+            tuple: original,
+            start,
+            request: self.request().cloned(),
+        }
     }
 
     fn flow(&self) -> Flow<'a> {

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::Verdict;
-use tartan_api::flows::{ConnectionKey, Decision, Entrance, EvaluationQuery, Party, PartyKind, StandIn};
+use tartan_api::flows::{
+    ConnectionKey, Decision, Entrance, EvaluationQuery, Party, PartyKind, ProxiedRequest, StandIn,
+};
 use tartan_api::verb::ClusterEndpointRow;
 use tartan_model::{Cidr, DomainName};
 
@@ -70,6 +72,7 @@ fn key(party: &Party) -> WorkloadKey {
 pub struct Sample {
     pub key: ConnectionKey,
     pub entrance: Option<Entrance>,
+    pub request: Option<ProxiedRequest>,
     /// The index of its edge.
     edge: usize,
 }
@@ -104,7 +107,14 @@ impl Preview {
                 if let Some([client, address]) = preview.locate(pods, edge, seen) {
                     let server = SocketAddr::new(address, server.port());
                     let key = ConnectionKey { protocol, client, server };
-                    let sample = |entrance| Sample { key, entrance, edge: index };
+                    let sample = |entrance| Sample { key, entrance, request: None, edge: index };
+                    if !edge.destination.requests.is_empty() {
+                        let requests = edge.destination.requests.iter().cloned();
+                        preview
+                            .samples
+                            .extend(requests.map(|it| Sample { request: Some(it), ..sample(None) }));
+                        continue;
+                    }
                     let limit = if families.insert(client.is_ipv4()) {
                         MAX_ENTRANCES
                     } else {
@@ -124,7 +134,7 @@ impl Preview {
         for Sample { key, entrance, .. } in &self.samples {
             behind.extend(entrance.clone().map(|it| ((key.protocol, it.frontend), (key.server, it))));
         }
-        for Sample { key, entrance, edge } in &mut self.samples {
+        for Sample { key, entrance, edge, .. } in &mut self.samples {
             if edges.get(*edge).is_some_and(|edge| edge.destination.kind == PartyKind::Node)
                 && let Some((server, at_node)) = behind.get(&(key.protocol, key.server))
             {
@@ -165,7 +175,8 @@ impl Preview {
     /// Returns the query that evaluates the samples with the current policies.
     pub fn query(&self) -> EvaluationQuery {
         let mut query = EvaluationQuery { stand_ins: self.stand_ins.clone(), ..EvaluationQuery::default() };
-        for Sample { key, entrance, edge } in &self.samples {
+        for (index, Sample { key, entrance, request, edge }) in self.samples.iter().enumerate() {
+            query.requests.extend(request.clone().map(|request| (index, request)));
             query.connections.push(*key);
             query.entrances.push(entrance.clone());
             query.names.push(self.names.get(*edge).cloned().unwrap_or_default());

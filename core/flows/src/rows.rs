@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use tartan_api::explain::{Side, Verdict};
-use tartan_api::flows::{DirectedRule, Outcome, Party, PartyKind};
+use tartan_api::flows::{DirectedRule, Outcome, Party, PartyKind, ProxiedRequest};
 use tartan_model::{DomainName, Path, ProtocolNumber};
 
 use crate::{Edge, Flow, FlowEnd};
@@ -60,6 +60,9 @@ pub struct FlowRow {
     /// True for a probe of `tartan explain`, and if conntrack has probably swapped the ends.
     #[serde(default)]
     pub incidental: bool,
+    /// Set if the row stands for equal requests that a proxy has asked about, and not for a connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<ProxiedRequest>,
 }
 
 /// One end of a connection.
@@ -89,6 +92,9 @@ pub struct EndRow {
     /// The source address that this server sees, if an egress gateway translates the client's connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_address: Option<IpAddr>,
+    /// Set for an Istio tunnel whose ports nothing checks: the server's ports that have a name or a Service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel_ports: Option<BTreeSet<u16>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,6 +159,7 @@ impl FlowRow {
             other_names: party.other_names.clone(),
             is_lookup_expired: party.is_lookup_expired,
             egress_address: party.egress_address,
+            tunnel_ports: party.tunnel_ports.clone(),
         };
         let service = (flow.target != flow.destination.address).then(|| service_name(flow.target));
         FlowRow {
@@ -169,6 +176,7 @@ impl FlowRow {
             path: flow.path,
             outcome: flow.outcome,
             incidental: flow.is_incidental,
+            request: flow.destination.party.requests.first().cloned(),
         }
     }
 }

@@ -110,6 +110,7 @@ impl Snapshot {
                 latest: sum.latest,
                 addresses: sum.addresses,
                 other_names: sum.other_names,
+                requests: sum.requests,
                 frontends: sum.frontends,
                 totals: sum.totals,
                 outcome: key.outcome,

@@ -13,6 +13,7 @@ use tartan_model::ProtocolNumber;
 use crate::descriptions::{Described, Descriptions};
 use crate::entry::{Entry, key_of};
 use crate::origins::Origins;
+use crate::requests::Asked;
 use crate::snapshot::{Part, Snapshot};
 use crate::sums::Sums;
 
@@ -23,6 +24,10 @@ const MAX_DENIED: usize = 8_192;
 /// Denied packets with the same addresses belong to one connection if they are at most this far apart. TCP retransmits at least
 /// this often (TCP_RTO_MAX).
 const MAX_DENIAL_GAP_US: u64 = 125_000_000;
+/// Equal requests share a record for this long.
+const MAX_REQUEST_PERIOD_US: u64 = 60_000_000;
+/// Maximum number of requests whose record can still be extended.
+const MAX_INDEXED_REQUESTS: usize = 4_096;
 /// Conntrack keeps a closed connection this long, so a shorter agent downtime leaves no gap in the sums.
 const MIN_INTERRUPTION_MS: u64 = 120_000;
 /// The number of interruptions that are remembered, and their maximum age.
@@ -83,6 +88,8 @@ pub struct FlowStore {
     denied: History,
     /// The position of each denied connection's latest record. Positions include the records that were already evicted.
     denied_index: HashMap<(u8, [SocketAddr; 2]), usize>,
+    /// The same for requests and their servers, in the history that their verdict belongs to.
+    request_index: HashMap<(Asked, SocketAddr), usize>,
 }
 
 impl FlowStore {
@@ -98,6 +105,7 @@ impl FlowStore {
             finished: History::new(MAX_FINISHED),
             denied: History::new(MAX_DENIED),
             denied_index: HashMap::new(),
+            request_index: HashMap::new(),
         }
     }
 
@@ -207,11 +215,62 @@ impl FlowStore {
             bytes: Some(bytes),
         });
         self.denied_index.insert((protocol, ends), position);
-        if let Some(oldest) = self.denied.push(Entry::ended(connection, described, Some(epoch)), &self.node) {
-            let key = (oldest.connection.protocol, oldest.connection.original);
-            if self.denied_index.get(&key).is_some_and(|position| *position < self.denied.evicted) {
-                self.denied_index.remove(&key);
-            }
+        self.push_denial(Entry::ended(connection, described, Some(epoch)));
+    }
+
+    /// Records requests that a proxy has asked about in a period. `server` is the pod that may have got them.
+    pub fn add_requests(
+        &mut self,
+        asked: &Asked,
+        server: SocketAddr,
+        mut description: Description,
+        epoch: Epoch,
+        [first_us, last_us]: [u64; 2],
+    ) {
+        description.parties[1].requests = [asked.request.clone()].into();
+        let described = self.share(description);
+        let is_denied = asked.verdict == Verdict::Deny;
+        let history = if is_denied { &mut self.denied } else { &mut self.finished };
+        let key = (asked.clone(), server);
+        let position = self.request_index.get(&key).and_then(|at| at.checked_sub(history.evicted));
+        if let Some(entry) = position.and_then(|position| history.entries.get_mut(position))
+            && entry.described == described
+            && entry.connection.start_us.is_some_and(|start| last_us < start + MAX_REQUEST_PERIOD_US)
+        {
+            Arc::make_mut(entry).connection.end_us = Some(last_us);
+            return;
+        }
+        if self.request_index.len() >= MAX_INDEXED_REQUESTS {
+            self.request_index.clear();
+        }
+        self.request_index.insert(key, history.evicted + history.entries.len());
+        let client = SocketAddr::new(asked.client, 0);
+        let connection = TrackedConnection {
+            id: 0,
+            protocol: ProtocolNumber::TCP.0,
+            original: [client, asked.target],
+            translated: [client, server],
+            start_us: Some(first_us),
+            end_us: Some(last_us),
+            is_answered: !is_denied,
+            is_assured: !is_denied,
+            origin: ConnectionOrigin::Application,
+            allowed_in: None,
+            bytes: None,
+        };
+        let entry = Entry::ended(connection, described, is_denied.then_some(epoch));
+        if is_denied {
+            self.push_denial(entry);
+        } else {
+            self.finished.push(entry, &self.node);
+        }
+    }
+
+    fn push_denial(&mut self, entry: Entry) {
+        let Some(oldest) = self.denied.push(entry, &self.node) else { return };
+        let key = (oldest.connection.protocol, oldest.connection.original);
+        if self.denied_index.get(&key).is_some_and(|position| *position < self.denied.evicted) {
+            self.denied_index.remove(&key);
         }
     }
 

@@ -2,6 +2,7 @@
 //! the remaining peers are listed by address.
 
 mod calico;
+mod tunnels;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +15,10 @@ use tartan_model::{Cidr, DomainName, Family, Names, ProtocolNumber};
 use tartan_objects::label::POD_NAME_LABEL;
 
 use crate::filter::DNS_PORT;
-use crate::workload::NAME_LABELS;
 use crate::{Edge, stable_labels};
+use tartan_api::workload::NAME_LABELS;
+
+pub use tunnels::port_restrictions;
 
 type Labels = BTreeMap<String, String>;
 
@@ -186,6 +189,7 @@ impl<'a> Suggester<'a> {
                 && is_selected(subject)
                 && let Some(policy) =
                     policies.entry(workload_of(subject)).or_insert_with(|| self.policy_of_workload(subject))
+                && (side == Side::Egress || !tunnels::is_admitted_without_rule(edge))
             {
                 self.add_rule(policy, edge, side);
             }

@@ -3,11 +3,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
-use tartan_api::flows::{ConnectionKey, Crossing, Decision, Outcome, Party, PartyKind, Sum, Totals};
+use tartan_api::flows::{
+    ConnectionKey, Crossing, Decision, Outcome, Party, PartyKind, ProxiedRequest, Sum, Totals,
+};
 use tartan_model::{DomainName, Family};
 
 use crate::entry::{Entry, key_of};
 use crate::interner::Shared;
+use crate::requests;
 
 /// Maximum number of sums. When it is reached, a quarter of the sums is dropped. Sums of unanswered connections are dropped
 /// first, so that a port scan cannot displace real traffic. Those of pods without labels follow, because every `docker run --rm`
@@ -32,6 +35,7 @@ pub(crate) struct SumKey {
     pub(crate) outcome: Option<Outcome>,
     pub(crate) is_incidental: bool,
     pub(crate) is_translated: bool,
+    is_request: bool,
     protocol: u8,
     port: u16,
     /// The address family, if one end is not a pod. This gives each family its own `MAX_ADDRESSES` limit.
@@ -43,6 +47,7 @@ pub(crate) struct SumValue {
     pub(crate) latest: ConnectionKey,
     pub(crate) addresses: BTreeSet<IpAddr>,
     pub(crate) other_names: BTreeSet<DomainName>,
+    pub(crate) requests: BTreeSet<ProxiedRequest>,
     pub(crate) frontends: BTreeSet<SocketAddr>,
     pub(crate) totals: Totals,
     pub(crate) last_start: u64,
@@ -67,7 +72,7 @@ impl Sums {
         let is_passed_on = parties[0].kind == PartyKind::Outside
             && entry.crossing(node) == Crossing::Outgoing
             && entry.connection.translated[0] == entry.connection.original[0];
-        if is_passed_on && !entry.is_denial() {
+        if is_passed_on && !entry.is_denial() && entry.requests().is_empty() {
             return;
         }
         let last = entry.last_ms();
@@ -91,6 +96,7 @@ impl Sums {
             outcome: entry.outcome(node),
             is_incidental: entry.is_incidental(),
             is_translated: entry.connection.original[1] != entry.connection.translated[1],
+            is_request: !entry.requests().is_empty(),
             protocol: latest.protocol,
             port: latest.server.port(),
             family: address.map(Family::of),
@@ -101,6 +107,7 @@ impl Sums {
         if frontend != latest.server && sum.frontends.len() < MAX_FRONTENDS {
             sum.frontends.insert(frontend);
         }
+        requests::sample(&mut sum.requests, entry.requests());
         for name in &entry.described.ends[1].pod.other_names {
             if sum.other_names.len() < MAX_OTHER_NAMES && !sum.other_names.contains(name) {
                 sum.other_names.insert(name.clone());
@@ -121,11 +128,13 @@ impl Sums {
             outcome,
             is_incidental,
             is_translated,
+            is_request: !sum.requests.is_empty(),
             protocol,
             port,
             family,
         };
         let restored = self.insert(key, latest, sum.addresses.iter().copied(), sum.totals, sum.last_start);
+        requests::sample(&mut restored.requests, &sum.requests);
         restored.frontends.extend(&sum.frontends);
         restored.other_names.extend(sum.other_names.iter().cloned());
     }
@@ -145,6 +154,7 @@ impl Sums {
             latest,
             addresses: BTreeSet::new(),
             other_names: BTreeSet::new(),
+            requests: BTreeSet::new(),
             frontends: BTreeSet::new(),
             totals: Totals::default(),
             last_start,

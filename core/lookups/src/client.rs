@@ -26,7 +26,7 @@ const RETIRE_DELAY_MS: u64 = 10_000;
 pub struct ClientSettings {
     /// Identifies the pod's interface. When it changes, the address loses its lookups.
     pub owner: String,
-    /// All addresses of the pod. A lookup counts for each of them.
+    /// All addresses of the pod, and of the pods for which it resolves names. A lookup counts for each of them.
     pub addresses: Vec<IpAddr>,
     /// The names that the pod's rules allow.
     pub sets: Vec<Arc<NameSet>>,

@@ -123,6 +123,14 @@ impl LookupTable {
     /// Adds or changes some pods as [`LookupTable::configure`] does, and keeps the others.
     pub fn update(&mut self, changed: BTreeMap<IpAddr, ClientSettings>, now: u64, send: Sender<'_>) {
         self.retain(|address, old| changed.get(address).is_none_or(|new| new.owner == old.owner), send);
+        let mut heirs = Vec::new();
+        for (address, settings) in &changed {
+            let Some(old) = self.clients.get(address) else { continue };
+            let is_new = |other: &&IpAddr| {
+                !old.settings.addresses.contains(other) || !self.clients.contains_key(other)
+            };
+            heirs.extend(settings.addresses.iter().filter(is_new).map(|heir| [*address, *heir]));
+        }
         for (address, settings) in changed {
             let had_rules = self.clients.get(&address).map(Client::has_rules);
             let client =
@@ -133,7 +141,23 @@ impl LookupTable {
             self.counters.version += u64::from(client.settings.lifetime != settings.lifetime);
             client.configure(settings, now, send);
         }
+        heirs.into_iter().for_each(|pair| self.inherit(pair, now, send));
         self.enforce_limits(send);
+    }
+
+    /// Gives a pod the earlier lookups of the one that resolves names for it, because that one caches its answers.
+    fn inherit(&mut self, [from, heir]: [IpAddr; 2], now: u64, send: Sender<'_>) {
+        let mut entries = Vec::new();
+        for (server, known) in self.clients.get(&from).into_iter().flat_map(|client| &client.servers) {
+            let is_valid = |entry: &&Entry| entry.expires_at > now && !entry.names.is_empty();
+            entries.extend(known.entries.iter().filter(is_valid).map(|entry| (*server, entry.clone())));
+        }
+        let Some(client) = self.clients.get_mut(&heir).filter(|_| from.is_ipv4() == heir.is_ipv4()) else {
+            return;
+        };
+        for (server, entry) in entries {
+            self.counters.version += u64::from(client.add(server, entry, now, send));
+        }
     }
 
     fn retain(&mut self, is_kept: impl Fn(&IpAddr, &ClientSettings) -> bool, send: Sender<'_>) {

@@ -298,3 +298,18 @@ fn a_trusted_alias_counts_for_later_answers_until_it_expires() {
         assert_eq!(node.server(), expected, "{resolver:?} {delay}");
     }
 }
+
+#[test]
+fn a_pod_gets_the_earlier_and_later_lookups_of_the_proxy_that_resolves_for_it() {
+    let (proxy, pod) = (IpAddr::from(POD), IpAddr::from([10, 0, 0, 3]));
+    let mut node = Node::new();
+    node.udp(&answer(SERVER));
+    let mut all = clients("first");
+    all.insert(pod, ClientSettings { owner: "second".into(), addresses: vec![pod], ..all[&proxy].clone() });
+    all.get_mut(&proxy).unwrap().addresses.push(pod);
+    node.run(|table, send| table.configure(all, 0, send));
+    node.udp(&answer([192, 0, 2, 2]));
+    for server in [SERVER, [192, 0, 2, 2]] {
+        assert!(!node.table.of_address(pod, server.into(), 0).is_empty(), "{server:?}");
+    }
+}

@@ -1,6 +1,7 @@
 //! Istio's labels, ports and identities for pods and their proxies, and its AuthorizationPolicy.
 
 mod authorization;
+pub mod yaml;
 
 use tartan_model::ObjectName;
 
@@ -18,12 +19,16 @@ pub const PROXY_LABEL: &str = "tartan.dev/proxy";
 pub const USE_WAYPOINT: &str = "istio.io/use-waypoint";
 /// The label with the waypoint's namespace, if the waypoint is in a different namespace.
 pub const WAYPOINT_NAMESPACE: &str = "istio.io/use-waypoint-namespace";
+/// The label of a waypoint that says which addresses it serves: `service`, `workload` or `all`.
+pub const WAYPOINT_FOR: &str = "istio.io/waypoint-for";
+/// The agent's name among the extension providers of Istio's mesh configuration.
+pub const PROVIDER: &str = "tartan";
 /// The label on a gateway's pods that holds the gateway's name.
 pub const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 /// The label key and value that distinguish a waypoint's pods from the pods of other gateways.
 pub const MANAGED: (&str, &str) = ("gateway.istio.io/managed", "istio.io-mesh-controller");
 /// The value of the label [`MANAGED`] on the pods of Istio's other gateways (Istio, "Kubernetes Gateway API").
-const GATEWAY_CONTROLLER: &str = "istio.io-gateway-controller";
+pub const GATEWAY_CONTROLLER: &str = "istio.io-gateway-controller";
 /// Istio's default root namespace, whose policies apply to the whole mesh.
 pub const ROOT_NAMESPACE: &str = "istio-system";
 /// Istio's default SPIFFE trust domain.

@@ -23,6 +23,7 @@ mod samples;
 mod sides;
 mod spans;
 mod subjects;
+mod tunnels;
 mod unmatched;
 
 use std::collections::BTreeSet;
@@ -193,13 +194,21 @@ pub struct Finding {
     pub policy: PolicyId,
     /// Zero-based index of the rule within its direction, or None if the finding concerns the whole policy.
     pub rule: Option<usize>,
-    /// The kind of finding: `RuleNeverDecides`, `SelectorMatchesNothing`, `AllowsEverything`, `NobodyAsks`,
-    /// `HbonePortShut`, `AnswersDenied`, `GroupAddressDenied`, `TierMissing` or `AnalysisIncomplete`.
+    /// The kind of finding, such as `RuleNeverDecides`.
     pub code: &'static str,
     /// Describes the problem and how to fix it.
     pub message: String,
     /// For `SelectorMatchesNothing`, the selector in question.
     pub selector: Option<Selector>,
+    /// YAML documents that solve the problem.
+    pub fixes: Vec<String>,
+}
+
+impl Finding {
+    /// Returns a finding about a whole policy.
+    fn new(policy: PolicyId, code: &'static str, message: String) -> Finding {
+        Finding { policy, rule: None, code, message, selector: None, fixes: Vec::new() }
+    }
 }
 
 /// An edge of the connectivity graph: every client in `from` may connect to every server in `to`.

@@ -45,6 +45,7 @@ pub(crate) fn policy(
         tier,
         order: spec.order,
         stored_name: None,
+        targets: Vec::new(),
         selector: match namespace {
             Some(namespace) => within(namespace, selector),
             None => selector,
@@ -88,6 +89,7 @@ pub(crate) fn profile(id: PolicyId, spec: &ProfileSpec, services: &Services) -> 
         tier: Tier::missing(""),
         order: Order::LAST,
         stored_name: None,
+        targets: Vec::new(),
         selector: Selector::Global,
         stages: BTreeSet::from([Stage::Local]),
         ingress: Some(rules(&spec.ingress, Direction::Ingress, None, services, false)),

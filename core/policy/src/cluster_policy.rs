@@ -36,6 +36,7 @@ pub(crate) fn policy(id: PolicyId, spec: &ClusterPolicySpec, tier: Tier) -> Poli
         tier,
         order: Order::from(f64::from(spec.priority)),
         stored_name: None,
+        targets: Vec::new(),
         // Requiring a namespace excludes host endpoints.
         selector: Selector::Has(NAMESPACE.into()).and(subject(&spec.subject)),
         stages: BTreeSet::from([Stage::Local]),

@@ -17,23 +17,22 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tartan_model::{Cidr, Name, ObjectName};
+use tartan_model::{Cidr, Name};
 
+use crate::Selector;
 use crate::address_sets::AddressSets;
 use crate::form::{Direction, Endpoint, NamedPort, PeerMatch, Policy, PolicyId, Stage};
 use crate::identity::OwnMatch;
 use crate::index::{Index, SelectorId, Slot};
 use crate::labels::{EndpointLabels, LabelMap, Namespaces};
+use crate::mesh::role::{Mesh, MeshRole, changes_roles};
 use crate::network_sets::{NetworkSet, NetworkSets, SetKey};
 use crate::peer_set::CompiledPeerSet;
 use crate::ports::PortNames;
 use crate::slab::Slab;
-use crate::waypoint::AskingWaypoints;
-use crate::{Selector, waypoint};
 
 use endpoint_slots::EndpointSlots;
 pub use hosts::DEFAULT_ALLOW;
-pub(crate) use service_mesh::{MeshRole, with_optimistic_tiers};
 
 /// ID of a peer set: a hash of its definition.
 pub type PeerSetId = u64;
@@ -157,9 +156,10 @@ pub struct Engine<K> {
     identity_cache: HashMap<IdentityCacheKey, Option<(IdentityId, u64)>>,
     /// The number of identities that have been created.
     last_serial: u64,
-    /// True if service mesh features (proxies, waypoints and client certificates) are enabled.
-    has_service_mesh: bool,
-    asking_waypoints: AskingWaypoints,
+    mesh: Mesh,
+    /// The namespaces that labels name as the home of a waypoint, and the number of pods that name each.
+    shared_namespaces: BTreeSet<String>,
+    shared_by_pods: BTreeMap<String, usize>,
     /// Address ranges of the pods that share one Ethernet segment across all nodes.
     segment: Vec<Cidr>,
 }
@@ -175,14 +175,15 @@ struct SharedIdentity {
 /// Key of the identity cache. Pods with equal keys have the same identity, as long as policies and named ports do not
 /// change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct IdentityCacheKey {
+struct IdentityCacheKey {
     direction: Direction,
     /// The pod is on another node.
     is_remote: bool,
-    /// A proxy in the pod checks incoming requests with the agent.
-    is_proxied: bool,
-    waypoint: Option<ObjectName>,
-    does_waypoint_ask: bool,
+    role: MeshRole,
+    /// For a pod in Istio's mesh, whose guards depend on it.
+    namespace: Option<Name>,
+    /// For the egress of such a pod: its service account and addresses, by which AuthorizationPolicies know it.
+    client: Option<(Option<Name>, Arc<[IpAddr]>)>,
     /// The policy selectors that match the pod.
     selectors: Vec<SelectorId>,
     /// The pod's named ports.
@@ -286,8 +287,9 @@ impl<K> Default for Engine<K> {
             dirty: BTreeSet::new(),
             identity_cache: HashMap::new(),
             last_serial: 0,
-            has_service_mesh: false,
-            asking_waypoints: AskingWaypoints::default(),
+            mesh: Mesh::default(),
+            shared_namespaces: BTreeSet::new(),
+            shared_by_pods: BTreeMap::new(),
             segment: Vec::new(),
         }
     }
@@ -384,10 +386,11 @@ impl<K: Key> Engine<K> {
             return Changes::none();
         }
         let all = self.by_namespace.get(name).cloned().unwrap_or_default();
-        let waypoint_changed = waypoint::waypoint_changed(before.as_ref(), self.namespaces.get(name));
-        let to_update = if waypoint_changed { all.clone() } else { BTreeSet::new() };
-        let mut changes = self.reindex(all);
-        self.update_identities(to_update, &mut changes);
+        let mut changes = self.reindex(all.clone());
+        if changes_roles(before.as_ref(), self.namespaces.get(name)) {
+            self.update_identities(all, &mut changes);
+            self.follow_shared_namespaces(&mut changes);
+        }
         let set_change = self.sets.reindex_namespace(&self.namespaces, name);
         self.apply_set_change(&set_change, &mut changes);
         changes
@@ -416,6 +419,14 @@ impl<K: Key> Engine<K> {
             self.apply_set_change(&change, &mut changes);
         }
         changes
+    }
+
+    /// Recompiles the clients if the namespaces with shared waypoints have changed.
+    fn follow_shared_namespaces(&mut self, changes: &mut Changes<K>) {
+        if self.update_shared_namespaces() {
+            self.recompile_clients();
+            changes.extend(self.settle());
+        }
     }
 
     fn acquire_selector(&mut self, selector: &Selector) -> SelectorId {

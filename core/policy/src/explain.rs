@@ -1,11 +1,20 @@
 //! Explains why a connection is allowed or denied, by evaluating the policies rule by rule instead of using the
 //! compiled tables.
 
+use std::borrow::Cow;
+
 use tartan_model::DomainName;
+use tartan_objects::istio::HBONE;
 
 use crate::Selector;
-use crate::engine::{Engine, Key, with_optimistic_tiers};
-use crate::form::{Action, Direction, Policy, PolicyId, Rule, Stage, StageVerdict, TierDefault, Verdict};
+use crate::engine::{Engine, Key};
+use crate::form::{
+    Action, Direction, Policy, PolicyId, Rule, Stage, StageVerdict, TCP, TierDefault, Verdict,
+};
+use crate::mesh::authorization::{IMPLIED, is_implied};
+use crate::mesh::guard::Guard;
+use crate::mesh::optimistic::with_optimistic_tiers;
+use crate::mesh::pod_policies::PodPolicies;
 use crate::request::{Certificate, ProxyRequest, matches_request};
 use crate::rule_matcher::RuleMatcher;
 
@@ -42,19 +51,57 @@ pub struct Step {
     pub needs_proxy: bool,
     /// True if the policy allows the connection without connection tracking, but no rule allows the replies.
     pub replies_denied: bool,
+    /// Set if the step closes a tunnel, because it denies something that the kernel cannot see there.
+    pub hidden: Option<Hidden>,
+    /// Set if the step was evaluated for another connection on the way through a service mesh, or by a proxy.
+    pub hop: Option<Hop>,
+}
+
+/// What Istio's tunnel hides from the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hidden {
+    /// The port inside the tunnel. This is one of those that are denied.
+    Port(u16),
+    /// The pod beyond a waypoint.
+    Peer,
+}
+
+/// The place at which a step was evaluated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Hop {
+    pub flow: Flow,
+    pub by: Enforcer,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Enforcer {
+    Kernel,
+    /// The agent, when a proxy asks it.
+    Agent,
+    /// One of Istio's proxies by itself.
+    Istio,
+}
+
+/// The policies of a pod that are evaluated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// All that the kernel enforces.
+    Kernel,
+    /// The same without those that Istio enforces too.
+    Network,
 }
 
 /// The client certificate and request to explain. `None` explains the connection as a whole, for any request.
 type RequestQuery<'a> = Option<(&'a Certificate, &'a ProxyRequest)>;
 
 impl<K: Key> Engine<K> {
-    /// Explains why a connection is allowed or denied. It is allowed if at least one request on it would be. A
+    /// Explains the kernel's verdict for a connection. It is allowed if at least one request on it would be. A
     /// connection from an address to itself is always allowed.
     ///
     /// The engine does not know which interfaces a connection crosses, so host endpoint policies for forwarded traffic
     /// are not included. Use [`Engine::explain_host`] for those.
     pub fn explain(&self, flow: &Flow) -> Explanation {
-        self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], None, &[])
+        self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], &[])
     }
 
     /// Explains a connection using only the client's egress policies or only the server's ingress policies.
@@ -64,17 +111,7 @@ impl<K: Key> Engine<K> {
 
     /// Like [`Engine::explain_side`], for a server that the client has looked up by these names.
     pub fn explain_named(&self, flow: &Flow, direction: Direction, names: &[DomainName]) -> Explanation {
-        self.explain_sides(flow, &[direction], None, names)
-    }
-
-    /// Explains why a specific request on a connection is allowed or denied.
-    pub(crate) fn explain_request(
-        &self,
-        flow: &Flow,
-        certificate: &Certificate,
-        call: &ProxyRequest,
-    ) -> Explanation {
-        self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], Some((certificate, call)), &[])
+        self.explain_sides(flow, &[direction], names)
     }
 
     /// Explains why a pod's connection is allowed or denied at a host endpoint of the pod's node. `direction` is
@@ -105,7 +142,7 @@ impl<K: Key> Engine<K> {
         let mut all = Explanation::allowed();
         for (matchers, stages) in passes {
             let results = matchers.into_iter().filter_map(|matcher| {
-                let mut explainer = Explainer { matcher, query: None, steps: Vec::new() };
+                let mut explainer = Explainer::new(matcher, None);
                 Some((explainer.evaluate_stages(stages)?, explainer.steps))
             });
             let Some((verdict, steps)) = results.max_by_key(|(verdict, _)| *verdict) else { continue };
@@ -122,17 +159,11 @@ impl<K: Key> Engine<K> {
         all
     }
 
-    fn explain_sides(
-        &self,
-        flow: &Flow,
-        directions: &[Direction],
-        query: RequestQuery<'_>,
-        names: &[DomainName],
-    ) -> Explanation {
+    fn explain_sides(&self, flow: &Flow, directions: &[Direction], names: &[DomainName]) -> Explanation {
         if flow.client == flow.server {
             return Explanation::allowed();
         }
-        self.evaluate_sides(flow, directions, query, names)
+        self.evaluate_sides(flow, directions, None, names, Scope::Kernel)
     }
 
     /// Evaluates the policies at the given ends, even for a connection from an address to itself.
@@ -142,16 +173,16 @@ impl<K: Key> Engine<K> {
         directions: &[Direction],
         query: RequestQuery<'_>,
         names: &[DomainName],
+        scope: Scope,
     ) -> Explanation {
         let mut all = Explanation::allowed();
         for matchers in directions.iter().flat_map(|direction| self.matchers(flow, *direction)) {
-            let explainers = matchers.into_iter().map(|matcher| Explainer {
-                matcher: RuleMatcher { names, ..matcher },
-                query,
-                steps: Vec::new(),
-            });
+            let explainers =
+                matchers.into_iter().map(|matcher| Explainer::new(RuleMatcher { names, ..matcher }, query));
             // If two pods claim the peer's address, the real owner is unknown, so the stricter verdict wins.
-            let strictest = explainers.filter_map(Explainer::evaluate).max_by_key(|(verdict, _)| *verdict);
+            let strictest = explainers
+                .filter_map(|explainer| explainer.evaluate(scope))
+                .max_by_key(|(verdict, _)| *verdict);
             let Some((verdict, steps)) = strictest else { continue };
             all.add(steps);
             if verdict == StageVerdict::Deny {
@@ -162,6 +193,29 @@ impl<K: Key> Engine<K> {
         if query.is_none() && all.steps.iter().any(|step| step.needs_proxy) {
             all.allowed_requests = self.request_rules(flow, &Certificate::Unknown).describe();
         }
+        all
+    }
+}
+
+impl<K: Key> RuleMatcher<'_, K> {
+    /// Evaluates these policies as a proxy does that sees the requests.
+    pub(crate) fn explain_policies(
+        self,
+        policies: &[Cow<'_, Policy>],
+        query: RequestQuery<'_>,
+    ) -> Explanation {
+        let mut all = Explanation::allowed();
+        let optimistic = query.is_none().then(|| with_optimistic_tiers(policies, self.direction));
+        let evaluated: Vec<&Policy> =
+            optimistic.as_deref().unwrap_or(policies).iter().map(|it| &**it).collect();
+        let mut explainer = Explainer { is_proxied: true, ..Explainer::new(self, query) };
+        if explainer.evaluate_tiers(&evaluated, Stage::Local) == StageVerdict::Deny {
+            all.verdict = Verdict::Deny;
+        } else if query.is_none() {
+            all.allowed_requests =
+                explainer.matcher.request_rules(policies, true, &Certificate::Unknown).describe();
+        }
+        all.add(explainer.steps);
         all
     }
 }
@@ -199,21 +253,20 @@ impl Explanation {
 struct Explainer<'a, K> {
     matcher: RuleMatcher<'a, K>,
     query: RequestQuery<'a>,
+    /// True if a proxy checks the conditions on requests.
+    is_proxied: bool,
     steps: Vec<Step>,
 }
 
-impl<K: Key> Explainer<'_, K> {
+impl<'a, K: Key> Explainer<'a, K> {
+    fn new(matcher: RuleMatcher<'a, K>, query: RequestQuery<'a>) -> Explainer<'a, K> {
+        Explainer { matcher, query, is_proxied: false, steps: Vec::new() }
+    }
+
     /// Returns the verdict at this end of the connection with all its steps, or `None` if no policy applies.
-    fn evaluate(mut self) -> Option<(StageVerdict, Vec<Step>)> {
-        let RuleMatcher { engine, direction, slot, endpoint, .. } = self.matcher;
-        if !endpoint.is_host() {
-            let mut policies = engine.policies_of_pod(slot, direction);
-            if self.matcher.role.is_proxied() && self.query.is_none() {
-                policies = with_optimistic_tiers(&policies, direction);
-            }
-            let policies: Vec<&Policy> = policies.iter().map(|policy| &**policy).collect();
-            let verdict = (!policies.is_empty()).then(|| self.evaluate_tiers(&policies, Stage::Local))?;
-            return Some((verdict, self.steps));
+    fn evaluate(mut self, scope: Scope) -> Option<(StageVerdict, Vec<Step>)> {
+        if !self.matcher.endpoint.is_host() {
+            return Some((self.evaluate_pod(scope)?, self.steps));
         }
         let mut verdict = self.evaluate_stages(&[Stage::Untracked]);
         if verdict == Some(StageVerdict::Allow) {
@@ -227,6 +280,31 @@ impl<K: Key> Explainer<'_, K> {
             verdict = self.evaluate_stages(&[Stage::BeforeDnat, Stage::Local]).or(verdict);
         }
         verdict.map(|verdict| (verdict, self.steps))
+    }
+
+    fn evaluate_pod(&mut self, scope: Scope) -> Option<StageVerdict> {
+        let RuleMatcher { engine, direction, slot, endpoint, flow, .. } = self.matcher;
+        let own = PodPolicies::new(engine, slot, direction);
+        let mut policies = if scope == Scope::Kernel { own.for_kernel() } else { own.for_requests() };
+        self.is_proxied = own.has_proxy();
+        if self.is_proxied && self.query.is_none() {
+            policies = with_optimistic_tiers(&policies, direction);
+        }
+        let policies: Vec<&Policy> = policies.iter().map(|policy| &**policy).collect();
+        let verdict = (!policies.is_empty()).then(|| self.evaluate_tiers(&policies, Stage::Local))?;
+        let is_guarded = flow.protocol == TCP && (flow.port == HBONE || own.role.has_plain_waypoint());
+        if verdict != StageVerdict::Allow || !is_guarded {
+            return Some(verdict);
+        }
+        for guard in Guard::all(engine, (slot, endpoint), direction, &own) {
+            if let Some((_, Some(step))) =
+                guard.rules.into_iter().find(|(rule, _)| self.matcher.matches_connection(rule))
+            {
+                self.steps.push(step);
+                return Some(StageVerdict::Deny);
+            }
+        }
+        Some(verdict)
     }
 
     /// Evaluates a host endpoint's stages in order until one decides. Returns `None` if none of the stages has
@@ -251,8 +329,7 @@ impl<K: Key> Explainer<'_, K> {
         let Some(matcher) = self.matcher.reply() else { return true };
         let all = [Stage::Untracked, Stage::BeforeDnat, Stage::Local];
         let stages = if matcher.reply_starts_connection() { all.as_slice() } else { &[Stage::Untracked] };
-        Explainer { matcher, query: None, steps: Vec::new() }.evaluate_stages(stages)
-            == Some(StageVerdict::Allow)
+        Explainer::new(matcher, None).evaluate_stages(stages) == Some(StageVerdict::Allow)
     }
 
     /// Evaluates the policies tier by tier until one tier allows or denies.
@@ -277,18 +354,18 @@ impl<K: Key> Explainer<'_, K> {
     fn evaluate_policy(&mut self, policy: &Policy) -> Option<Action> {
         for rule in policy.rules(self.matcher.direction).unwrap_or_default() {
             let matches_connection = self.matcher.matches_connection(rule);
-            if !matches_connection && crate::authorization::is_implied(policy, rule) {
+            if !matches_connection && is_implied(policy, rule) {
                 continue;
             }
-            let action =
-                (matches_connection && self.matches_proxy_conditions(policy, rule)).then_some(rule.action);
+            if rule.number == IMPLIED {
+                return Some(rule.action);
+            }
+            let action = (matches_connection && self.matches_proxy_conditions(rule)).then_some(rule.action);
             self.record(Step {
-                direction: self.matcher.direction,
-                policy: policy.id.clone(),
                 rule: Some(rule.number),
                 action,
                 needs_proxy: matches_connection && rule.needs_proxy(),
-                replies_denied: false,
+                ..Step::end(self.matcher.direction, policy)
             });
             if action.is_some_and(|action| action != Action::Log) {
                 return action;
@@ -311,10 +388,9 @@ impl<K: Key> Explainer<'_, K> {
     }
 
     /// Checks the request and certificate conditions of a rule that already matches the connection.
-    fn matches_proxy_conditions(&self, policy: &Policy, rule: &Rule) -> bool {
-        let is_proxied = self.matcher.role.has_proxy_for(policy);
-        let Some((certificate, call)) = self.query.filter(|_| is_proxied) else {
-            return rule.applies_to_connection(is_proxied);
+    fn matches_proxy_conditions(&self, rule: &Rule) -> bool {
+        let Some((certificate, call)) = self.query.filter(|_| self.is_proxied) else {
+            return rule.applies_to_connection(self.is_proxied);
         };
         let is_client = |selector: &Selector| {
             // Fail closed: an unknown certificate matches only deny rules.
@@ -333,6 +409,15 @@ impl Step {
     /// endpoint.
     pub(crate) fn end(direction: Direction, first: &Policy) -> Step {
         let (policy, action) = (first.id.clone(), Some(Action::Deny));
-        Step { direction, policy, rule: None, action, needs_proxy: false, replies_denied: false }
+        Step {
+            direction,
+            policy,
+            rule: None,
+            action,
+            needs_proxy: false,
+            replies_denied: false,
+            hidden: None,
+            hop: None,
+        }
     }
 }

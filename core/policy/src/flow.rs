@@ -11,7 +11,7 @@ use crate::ports::{ECHO, ICMP};
 pub const DEFAULT_CLIENT_PORT: u16 = 40_000;
 
 /// The 5-tuple of a connection to evaluate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Flow {
     pub client: IpAddr,
     /// The server's address after all NAT.

@@ -18,6 +18,7 @@ use tartan_objects::object::PolicyObjectKind;
 
 use crate::Selector;
 use crate::labels::{BACKENDS, POOLS};
+pub use crate::mesh::authorization::Target;
 use crate::ranges::AddressRanges;
 
 /// IP protocol number of TCP (IANA, Protocol Numbers).
@@ -39,8 +40,7 @@ pub enum Kind {
     NetworkPolicy,
     /// A Calico object, a ClusterNetworkPolicy, or an Istio AuthorizationPolicy.
     Object(PolicyObjectKind),
-    /// A Gateway that is an Istio waypoint proxy. If a pod uses a waypoint and its rules match on HTTP requests, a
-    /// generated policy of this kind lets only the waypoint open tunnels to the pod.
+    /// A Gateway that is an Istio waypoint proxy. A generated policy of this kind admits it to the pods that use it.
     Waypoint,
 }
 
@@ -103,7 +103,7 @@ impl Tier {
     pub const ISTIO_DENY: &'static str = "istio deny";
     /// The two tiers that hold Istio's AuthorizationPolicies.
     pub(crate) const ISTIO_TIERS: [&'static str; 2] = [Tier::ISTIO_ALLOW, Tier::ISTIO_DENY];
-    /// The tier that keeps clients from bypassing a pod's waypoint proxy. It is evaluated before all other tiers.
+    /// The tier that admits a pod's waypoint. It is evaluated before the network policies.
     pub const WAYPOINT: &'static str = "istio waypoint";
 
     /// Returns the built-in tier of this name, if there is one. A Tier object with the same name overrides it.
@@ -137,6 +137,8 @@ pub struct Policy {
     pub stored_name: Option<Name>,
     /// Selects the endpoints that the policy applies to.
     pub selector: Selector,
+    /// The `targetRefs` of an AuthorizationPolicy.
+    pub targets: Vec<Target>,
     /// The stages of packet processing at which the policy applies. Pods are evaluated only at [`Stage::Local`].
     pub stages: BTreeSet<Stage>,
     /// Rules for connections to the selected endpoints. `None` if the policy does not apply to ingress.

@@ -25,6 +25,7 @@ pub(crate) fn policy(id: PolicyId, namespace: &Name, spec: &PolicySpec, tier: Ti
         tier,
         order: Order::from(ORDER),
         stored_name: None,
+        targets: Vec::new(),
         selector: within(namespace, pods(&spec.pod_selector)),
         stages: BTreeSet::from([Stage::Local]),
         ingress: rules(Type::Ingress, ingress.collect()),
@@ -83,6 +84,11 @@ fn remote(namespace: &Name, peer: &Peer) -> PeerMatch {
 /// Returns a peer condition that matches the pods that `selector` selects.
 pub(crate) fn pods_with(selector: Selector) -> PeerMatch {
     PeerMatch { selector: Some(selector), pods_only: true, ..PeerMatch::default() }
+}
+
+/// Returns a selector for every pod.
+pub(crate) fn any_pod() -> Selector {
+    Selector::Has(NAMESPACE.into())
 }
 
 /// Restricts a selector to one namespace.

@@ -47,7 +47,6 @@
 
 mod address_sets;
 pub mod analysis;
-mod authorization;
 mod calico;
 mod cluster_policy;
 mod definition;
@@ -59,6 +58,7 @@ mod identity;
 mod index;
 mod kubernetes;
 mod labels;
+pub mod mesh;
 mod mismatch;
 mod names;
 mod network_sets;
@@ -74,7 +74,6 @@ mod selector_words;
 mod services;
 mod slab;
 mod stable_id;
-mod waypoint;
 
 pub use engine::{
     Changes, DEFAULT_ALLOW, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId, PortClass,

@@ -1,6 +1,7 @@
 //! Reduces the policies to the few rules that can still decide requests between one client and one server. A proxy's
 //! authorization checks are then answered from these rules instead of from all policies.
 
+use std::borrow::Cow;
 use std::mem::take;
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use crate::Selector;
 use crate::engine::{Engine, Key};
 use crate::explain::Step;
 use crate::flow::Flow;
-use crate::form::{Action, Direction, Rule, TierDefault, Verdict};
+use crate::form::{Action, Direction, Policy, Rule, TierDefault, Verdict};
+use crate::mesh::pod_policies::PodPolicies;
 use crate::request::{Certificate, ProxyRequest, describe_condition, matches_request};
 use crate::rule_matcher::RuleMatcher;
 
@@ -78,16 +80,18 @@ impl RequestRules {
             }
             groups.push(group);
         }
-        groups.retain(|group| !group.is_empty());
-        groups.dedup();
-        match groups.as_slice() {
-            [] => Vec::new(),
-            [only] => only.clone(),
-            several => {
-                let groups = several.iter().map(|group| format!("({})", group.join(", ")));
-                vec![groups.collect::<Vec<_>>().join(" and ")]
-            }
-        }
+        conjoin(groups)
+    }
+
+    /// Returns rules that deny every request, and report this step.
+    pub(crate) fn denying(step: Step) -> RequestRules {
+        let tier = RequestTier { rules: Vec::new(), end: Some(step) };
+        RequestRules { tier_lists: vec![vec![tier]], by_client_port: false }
+    }
+
+    /// Returns true if no policy applies.
+    pub fn is_empty(&self) -> bool {
+        self.tier_lists.is_empty()
     }
 
     /// Returns true if the rules could differ for another client port.
@@ -100,6 +104,17 @@ impl RequestRules {
         self.tier_lists.extend(more.tier_lists);
         self.by_client_port |= more.by_client_port;
     }
+}
+
+/// Describes the requests that meet one condition of every group.
+pub(crate) fn conjoin(mut groups: Vec<Vec<String>>) -> Vec<String> {
+    groups.retain(|group| !group.is_empty());
+    groups.dedup();
+    if groups.len() <= 1 {
+        return groups.pop().unwrap_or_default();
+    }
+    let groups = groups.iter().map(|group| format!("({})", group.join(", ")));
+    vec![groups.collect::<Vec<_>>().join(" and ")]
 }
 
 impl RequestTier {
@@ -147,23 +162,42 @@ impl<K: Key> Engine<K> {
     /// Returns the server's ingress rules that can decide requests on this connection. Host endpoints are skipped,
     /// because their rules never depend on requests.
     pub(crate) fn request_rules(&self, flow: &Flow, certificate: &Certificate) -> RequestRules {
+        self.rules_for_proxy(flow, certificate, false)
+    }
+
+    /// Like [`Engine::request_rules`]. With `is_waypoint`, the requests are checked even if the server has no proxy.
+    pub(crate) fn rules_for_proxy(
+        &self,
+        flow: &Flow,
+        certificate: &Certificate,
+        is_waypoint: bool,
+    ) -> RequestRules {
         let mut calls = RequestRules::default();
         if flow.client == flow.server {
             return calls;
         }
         let matchers = self.matchers(flow, Direction::Ingress).into_iter().flatten();
         for matcher in matchers.filter(|matcher| !matcher.endpoint.is_host()) {
-            let tiers = matcher.request_tiers(certificate, &mut calls.by_client_port);
-            calls.tier_lists.extend(Some(tiers).filter(|tiers| !tiers.is_empty()));
+            let own = PodPolicies::new(self, matcher.slot, Direction::Ingress);
+            calls.extend(matcher.request_rules(
+                &own.for_requests(),
+                is_waypoint || own.has_proxy(),
+                certificate,
+            ));
         }
         calls
     }
 }
 
 impl<K: Key> RuleMatcher<'_, K> {
-    fn request_tiers(&self, certificate: &Certificate, by_client_port: &mut bool) -> Vec<RequestTier> {
-        let policies = self.engine.policies_of_pod(self.slot, self.direction);
-        let mut tiers = Vec::new();
+    /// Reduces these policies to the rules that can decide requests on the connection.
+    pub(crate) fn request_rules(
+        &self,
+        policies: &[Cow<'_, Policy>],
+        is_proxied: bool,
+        certificate: &Certificate,
+    ) -> RequestRules {
+        let (mut tiers, mut by_client_port) = (Vec::new(), false);
         for policies in policies.chunk_by(|one, next| one.tier == next.tier) {
             let mut tier = RequestTier::default();
             let rules = policies.iter().flat_map(|policy| {
@@ -172,20 +206,16 @@ impl<K: Key> RuleMatcher<'_, K> {
             });
             let mut decides = None;
             for (policy, rule) in rules.filter(|(_, rule)| rule.action != Action::Log) {
-                *by_client_port |= self.restricts_client_port(rule);
-                let Some((call, certificate)) =
-                    self.conditions(rule, self.role.has_proxy_for(policy), certificate)
-                else {
+                by_client_port |= self.restricts_client_port(rule);
+                let Some((call, certificate)) = self.conditions(rule, is_proxied, certificate) else {
                     continue;
                 };
                 let is_last = call.is_none() && certificate.is_none();
                 let step = Step {
-                    direction: self.direction,
-                    policy: policy.id.clone(),
                     rule: Some(rule.number),
                     action: Some(rule.action),
                     needs_proxy: rule.needs_proxy(),
-                    replies_denied: false,
+                    ..Step::end(self.direction, policy)
                 };
                 tier.rules.push(RequestRule { action: rule.action, step, call, certificate });
                 if is_last {
@@ -206,7 +236,8 @@ impl<K: Key> RuleMatcher<'_, K> {
                 break;
             }
         }
-        tiers
+        let tier_lists = if tiers.is_empty() { Vec::new() } else { vec![tiers] };
+        RequestRules { tier_lists, by_client_port }
     }
 
     /// Returns the conditions of a rule that remain to be checked for each request: the HTTP condition, and the

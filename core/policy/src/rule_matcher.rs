@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use tartan_model::{DomainName, Family};
 
-use crate::engine::{Engine, Key, MeshRole};
+use crate::engine::{Engine, Key};
 use crate::flow::Flow;
 use crate::form::{Direction, Endpoint, PeerMatch, PortSet, Rule, Traffic};
 use crate::index::Slot;
@@ -18,8 +18,6 @@ pub(crate) struct RuleMatcher<'a, K> {
     pub(crate) direction: Direction,
     pub(crate) slot: Slot,
     pub(crate) endpoint: &'a Endpoint,
-    /// The proxies that check the endpoint's incoming requests. None do for egress.
-    pub(crate) role: MeshRole,
     pub(crate) flow: Flow,
     pub(crate) own: Occupant<'a>,
     pub(crate) other: Occupant<'a>,
@@ -60,15 +58,12 @@ impl<K: Key> Engine<K> {
         flow: &Flow,
         direction: Direction,
     ) -> Vec<RuleMatcher<'a, K>> {
-        let role =
-            if direction == Direction::Ingress { self.mesh_role(endpoint) } else { MeshRole::default() };
         let (_, other) = ends(flow, direction);
         let matcher = |other| RuleMatcher {
             engine: self,
             direction,
             slot,
             endpoint,
-            role: role.clone(),
             flow: *flow,
             own: own.clone(),
             other,
@@ -97,14 +92,7 @@ impl<'a, K: Key> RuleMatcher<'a, K> {
         };
         let flow = Flow { client: server, server: client, protocol, port: reply_port, client_port: port };
         let direction = reply_direction(self.direction);
-        Some(RuleMatcher {
-            direction,
-            flow,
-            own: self.own.clone(),
-            other: self.other.clone(),
-            role: self.role.clone(),
-            ..*self
-        })
+        Some(RuleMatcher { direction, flow, own: self.own.clone(), other: self.other.clone(), ..*self })
     }
 
     /// Returns true if conntrack treats a reply to an untracked connection as the start of a new connection. It does

@@ -23,10 +23,12 @@ use crate::engine::{Changes, Engine, Key};
 use crate::explain::{Explanation, Flow};
 use crate::form::{Direction, Endpoint, Kind, Policy, PolicyId, Tier, TierDefault};
 use crate::labels::LabelMap;
+use crate::mesh::authorization;
+use crate::mesh::role::BoundService;
 use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
 use crate::services::Services;
-use crate::{authorization, calico, cluster_policy, kubernetes, names};
+use crate::{calico, cluster_policy, kubernetes, names};
 
 pub use self::criteria::{AddressSignature, EndpointSignature, MatchCriteria};
 pub use self::invalidation::CacheInvalidation;
@@ -146,6 +148,11 @@ impl<K: Key> Rulebook<K> {
                     PolicyObject::Service(service) => Some(service.spec.clone()),
                     _ => None,
                 });
+                let bound = object.as_deref().zip(spec.as_ref());
+                self.engine.set_bound_service(
+                    name,
+                    bound.and_then(|(it, spec)| BoundService::new(it.labels(), &spec.selector)),
+                );
                 self.services.put(name, spec);
                 stale.services.insert(name.clone());
             }
@@ -247,6 +254,7 @@ impl<K: Key> Rulebook<K> {
         }
         if stale.policies.iter().any(|id| id.kind == Kind::Object(PolicyObjectKind::AuthorizationPolicy)) {
             self.engine.set_asking_waypoints(self.asking_waypoints());
+            self.engine.recompile_clients();
         }
         let has_rules = !stale.policies.is_empty() || !stale.tiers.is_empty() || !stale.profiles.is_empty();
         if has_rules || !stale.services.is_empty() || stale.service_mesh {

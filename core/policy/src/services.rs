@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tartan_model::{Cidr, ObjectName};
+use tartan_model::{Cidr, Name, ObjectName};
 use tartan_objects::policy::Protocol;
 use tartan_objects::service::{Backend, ServicePort, ServiceSpec};
 
@@ -71,6 +71,14 @@ impl Services {
             return vec![PeerMatch { selector: Some(any), ..PeerMatch::default() }];
         }
         self.pods(name).map(|(_, pods)| pods).into_iter().collect()
+    }
+
+    /// Returns the Services of a namespace.
+    pub(crate) fn within<'a>(
+        &'a self,
+        namespace: &'a Name,
+    ) -> impl Iterator<Item = (&'a ObjectName, &'a ServiceSpec)> {
+        self.objects.iter().filter(move |(name, _)| name.namespace.as_ref() == Some(namespace))
     }
 
     /// Finds the Service with this address and TCP port. Returns its name and the target port.

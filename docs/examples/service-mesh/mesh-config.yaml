@@ -7,7 +7,7 @@ meshConfig:
     envoyExtAuthzGrpc:
       service: authz.tartan.internal
       port: 1
-      # Without it, Istio waits for 600 s.
-      timeout: 1s
+      # How long a request waits while the agent is replaced. Istio's default is 600 s.
+      timeout: 30s
       failOpen: false
       statusOnError: "503"

@@ -45,6 +45,7 @@ pub fn policy(number: u32) -> Policy {
     let server = PortSet { any_of: Some(vec![Ports::Range(80, 80)]), none_of: Vec::new() };
     Policy {
         stored_name: None,
+        targets: Vec::new(),
         id: PolicyId {
             name: format!("policy{number}").parse().unwrap(),
             namespace: Some(namespace.parse().unwrap()),

@@ -25,6 +25,8 @@
 //! - A condition that cannot be checked fails closed: it is false in an allow rule and true in a deny rule. This
 //!   applies if the pod has no proxy, if the connection is not HTTP, and to conditions that only Istio's own filter
 //!   evaluates.
+//! - Only Istio's proxy serves every port. With another, a rule without ports allows nothing by a request or a certificate,
+//!   and a Pass rule of that kind denies.
 //! - If servers may interpret a method, path or host in several ways, an allow rule must match every interpretation,
 //!   and a deny rule needs to match only one.
 //! - A certificate identifies only clients that their address does not identify: nodes, and addresses outside all pod
@@ -124,6 +126,8 @@ pub struct Flow {
 /// The information that the server's proxy has about a request.
 #[derive(Debug, Clone, Copy, Default)]
 struct ProxyView<'a> {
+    /// True if the proxy intercepts the connections to all ports of its pod.
+    serves_all_ports: bool,
     /// The HTTP request. None if the connection is not HTTP, or if no proxy sees it.
     http: Option<&'a HttpRequest>,
     /// The service account in the client's certificate.

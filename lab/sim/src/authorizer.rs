@@ -9,7 +9,7 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use tartan_decide::{CacheInvalidation, RefusedRequest};
 use tartan_model::AttachmentKey;
-use tartand::authorizer::Authorizer;
+use tartand::authorizer::{AskedRequests, Authorizer};
 
 /// A fake [`Authorizer`] that records the agent's calls and discards the sockets.
 #[derive(Debug, Default)]
@@ -53,6 +53,10 @@ impl Authorizer for FakeAuthorizer {
 
     fn has_asked(&self, _: &AttachmentKey) -> bool {
         false
+    }
+
+    fn take_asked(&self) -> AskedRequests {
+        AskedRequests::default()
     }
 
     fn refused(&self, _: Instant) -> Vec<RefusedRequest> {

@@ -14,6 +14,8 @@ pub(crate) mod suggest;
 pub(crate) mod test;
 pub(crate) mod unused;
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, bail};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{GraphEdge, GraphFocus, LintRow, Plan};
@@ -101,6 +103,18 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
     rows.extend(documents::second_authorizers(&documents));
     rows.extend(documents::unenforced(&documents));
     Ok(rows)
+}
+
+/// Returns the YAML documents that solve these findings, under a heading.
+pub(crate) fn fixes(findings: &[LintRow]) -> String {
+    let all: BTreeSet<&String> = findings.iter().flat_map(|finding| &finding.fixes).collect();
+    if all.is_empty() {
+        return String::new();
+    }
+    let documents: String = all.into_iter().map(|fix| format!("---\n{fix}")).collect();
+    format!(
+        "\n# These policies make Istio enforce what its tunnel hides. Review and apply them.\n{documents}"
+    )
 }
 
 /// Returns the connections that policies allow. With `focus`, returns only connections from or to that pod or namespace.

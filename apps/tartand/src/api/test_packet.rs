@@ -179,6 +179,10 @@ fn open(place: &NetnsLocation) -> io::Result<OwnedFd> {
 }
 
 fn result(outcome: ProbeOutcome, explained: &Explanation) -> ProbeResult {
+    if explained.service_mesh.is_some() && outcome == ProbeOutcome::Answered {
+        let message = "a proxy of Istio accepted the connection, as it does for every client; only a real request shows more";
+        return ProbeResult { outcome: ProbeOutcome::Inconclusive, differs: false, message: message.into() };
+    }
     let is_allowed = explained.verdict == Verdict::Allow;
     let is_mixed = !is_allowed && explained.allowed_backends.is_some_and(|count| count > 0);
     let differs = !is_mixed && outcome.has_arrived().is_some_and(|has_arrived| has_arrived != is_allowed);

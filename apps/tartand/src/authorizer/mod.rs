@@ -4,6 +4,7 @@
 //! A separate thread answers from a cache. On a cache miss it queries the event loop, which knows all policies. A
 //! policy change invalidates the cached answers before it is applied to the kernel.
 
+mod asked;
 mod cache;
 mod refused;
 mod thread;
@@ -16,6 +17,7 @@ use std::time::Instant;
 use tartan_decide::{CacheInvalidation, ProxyAnswer, ProxyQuestion, RefusedRequest};
 use tartan_model::AttachmentKey;
 
+pub use asked::AskedRequests;
 pub use thread::AuthorizerThread;
 
 /// The callback that receives the event loop's answer to a query. It is dropped without a call if the loop ends first.
@@ -37,6 +39,9 @@ pub trait Authorizer: Send + Sync {
 
     /// Returns true if the pod's proxy has sent a request since [`Authorizer::open`].
     fn has_asked(&self, pod: &AttachmentKey) -> bool;
+
+    /// Returns the requests since the last call.
+    fn take_asked(&self) -> AskedRequests;
 
     /// Returns the recently denied requests. Their times are relative to `start`.
     fn refused(&self, start: Instant) -> Vec<RefusedRequest>;

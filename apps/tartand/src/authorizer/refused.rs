@@ -85,10 +85,11 @@ impl DeniedRequests {
     }
 }
 
-/// Returns a truncated copy of a request for display. The query string is removed, because it may contain secrets.
-fn shortened(HttpRequest { method, path, host }: &HttpRequest) -> HttpRequest {
+/// Returns a truncated copy of a request for display. The query string and path parameters are removed, because they may contain secrets.
+pub(super) fn shortened(HttpRequest { method, path, host }: &HttpRequest) -> HttpRequest {
     let path = path.split(['?', '#']).next().unwrap_or_default();
-    HttpRequest { method: short(method), path: short(path), host: short(host) }
+    let segments = path.split('/').map(|segment| segment.split_inclusive(';').next().unwrap_or_default());
+    HttpRequest { method: short(method), path: short(&Vec::from_iter(segments).join("/")), host: short(host) }
 }
 
 fn short(text: &str) -> String {

@@ -8,20 +8,23 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
+use tartan_api::flows::ProxiedRequest;
 use tartan_authz::{Answer, Check, Judge, Reply, Server};
 use tartan_decide::{
     AnswerLifetime, CacheInvalidation, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest,
     RefusedRequest, Step,
 };
+use tartan_flows::Asked;
 use tartan_kernel::{ClientLookup, KernelError};
 use tartan_model::{AttachmentKey, Verdict};
 use tartan_objects::http::HttpRequest;
 use tracing::debug;
 
 use crate::authorizer::cache::{Answers, Lookup};
-use crate::authorizer::refused::DeniedRequests;
-use crate::authorizer::{Authorizer, QuestionSink};
+use crate::authorizer::refused::{DeniedRequests, shortened};
+use crate::authorizer::{AskedRequests, Authorizer, QuestionSink};
 use crate::metrics::Metrics;
+use crate::state::unix_micros;
 
 /// An [`Authorizer`] with its own thread, which starts when the first pod has a proxy.
 pub struct AuthorizerThread {
@@ -45,6 +48,7 @@ struct State {
     last: u64,
     answers: Answers<(Request, Reply)>,
     refused: DeniedRequests,
+    asked: AskedRequests,
 }
 
 struct Pod {
@@ -111,6 +115,10 @@ impl Authorizer for AuthorizerThread {
 
     fn has_asked(&self, pod: &AttachmentKey) -> bool {
         self.evaluator.state().pods.values().any(|other| other.key == *pod && other.has_asked)
+    }
+
+    fn take_asked(&self) -> AskedRequests {
+        std::mem::take(&mut self.evaluator.state().asked)
     }
 
     fn refused(&self, start: Instant) -> Vec<RefusedRequest> {
@@ -232,9 +240,9 @@ impl Evaluator {
                 self.note_refused(&request, Some(account.as_str()), None);
                 Answer::Deny(format!("a certificate of {account}"))
             }
-            ProxyAnswer::Rules { rules: calls, by_istio, .. } => {
+            ProxyAnswer::Rules { rules: calls, .. } => {
                 let http = request.http.as_ref().map(NormalizedRequest::from);
-                match calls.evaluate(&ProxyRequest { http, by_istio: *by_istio }) {
+                match calls.evaluate(&ProxyRequest { http, by_istio: false }) {
                     (Verdict::Allow, step) => Answer::Allow(rule_of(step)),
                     (Verdict::Deny, step) => {
                         self.note_refused(&request, None, step);
@@ -243,7 +251,24 @@ impl Evaluator {
                 }
             }
         };
+        match answer {
+            Answer::Allow(_) => self.note_asked(&request, Verdict::Allow),
+            Answer::Deny(_) => self.note_asked(&request, Verdict::Deny),
+            Answer::Unavailable => {}
+        }
         self.finish(request.since, reply, answer);
+    }
+
+    fn note_asked(&self, Request { question, http, .. }: &Request, verdict: Verdict) {
+        let request =
+            http.as_ref().map(shortened).map(|it| ProxiedRequest { method: it.method, path: it.path });
+        let asked = Asked {
+            client: question.client,
+            target: question.server,
+            request: request.unwrap_or_default(),
+            verdict,
+        };
+        self.state().asked.note(asked, unix_micros());
     }
 
     /// Returns the original source address of a connection that seems to come from this node, or `None` if the kernel

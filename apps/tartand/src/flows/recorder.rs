@@ -17,6 +17,7 @@ use tartan_kernel::{ConnectionEvents, ConnectionTable, FlowLogError};
 use tartan_model::Cidr;
 use tracing::warn;
 
+use crate::authorizer::AskedRequests;
 use crate::kernel::NodeKernel;
 use crate::poll::{PollSet, Wakeup};
 use crate::reply::{error_chain, failure};
@@ -86,6 +87,7 @@ pub(crate) struct Recorder {
     /// The time of the next step, or `None` if the last step found no events.
     next_step: Option<Instant>,
     has_backlog: bool,
+    lost_requests: u64,
     losses: RefCell<Losses>,
     /// The time of the last search for orphaned counters, and the number of events that were lost until then.
     cleanup: (Instant, u64),
@@ -115,6 +117,7 @@ impl Recorder {
             drained_us: now_us,
             next_step: None,
             has_backlog: false,
+            lost_requests: 0,
             losses: RefCell::new(Losses::new(count_denials(
                 &kernel.denied_by_policies().unwrap_or_default(),
             ))),
@@ -206,6 +209,20 @@ impl Recorder {
         }
     }
 
+    pub(super) fn record_requests(&mut self, world: &World, requests: AskedRequests) {
+        self.lost_requests += requests.lost;
+        let epoch = Epoch::of(world.policy.epoch());
+        for (asked, period) in requests.periods {
+            for (server, description) in
+                query::describe_request(world, (asked.client, asked.target), &asked.request, asked.verdict)
+            {
+                if has_logged_end(&self.ranges, [asked.client, server.ip()]) {
+                    self.store.get_mut().add_requests(&asked, server, description, epoch, period);
+                }
+            }
+        }
+    }
+
     fn free_orphaned_counters(&mut self, now: Instant) {
         let (lost, table) = (self.lost_events(), self.events.table.clone());
         let has_new_losses = lost > self.cleanup.1;
@@ -281,7 +298,7 @@ impl Recorder {
         denied: &[(Option<Direction>, u64)],
     ) -> Lost {
         let (mut losses, now_ms) = (self.losses.borrow_mut(), unix_micros() / 1000);
-        losses.update(self.lost_events() + uncounted, count_denials(denied), now_ms);
+        losses.update(self.lost_events() + self.lost_requests + uncounted, count_denials(denied), now_ms);
         losses.since(query.start(now_ms))
     }
 }

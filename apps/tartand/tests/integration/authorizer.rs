@@ -67,7 +67,7 @@ fn pod() -> AttachmentKey {
 }
 
 fn allows(lasts: AnswerLifetime) -> ProxyAnswer {
-    ProxyAnswer::Rules { rules: RequestRules::default(), by_istio: false, lifetime: lasts }
+    ProxyAnswer::Rules { rules: RequestRules::default(), lifetime: lasts }
 }
 
 /// Returns Envoy's protobuf attributes for a GET request from `client`.

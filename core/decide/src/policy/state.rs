@@ -200,7 +200,8 @@ impl PolicyState {
         );
         let has_names =
             self.object(kind, name).into_iter().chain(&object).any(|object| object.has_dns_names());
-        self.are_warnings_stale |= !has_no_rules || has_names;
+        self.are_warnings_stale |=
+            !has_no_rules || has_names || kind == PolicyObjectKind::Service && self.proxies.is_meshed();
         self.rulebook.put(kind, name, object);
         true
     }
@@ -452,11 +453,12 @@ impl PolicyState {
             self.rulebook.set_service_mesh(is_meshed);
             self.are_warnings_stale = true;
         }
-        // A large cluster has many pod ranges and node addresses, and the compiler needs them only for a service mesh.
+        let pools: Vec<Cidr> = inputs.networks.iter().flat_map(Network::ranges).collect();
+        self.rulebook.set_pools_of_tunnels(&pools);
+        // A large cluster has many node addresses, and the compiler needs them only for certificates.
         if !is_meshed {
             return BTreeSet::new();
         }
-        let pools: Vec<Cidr> = inputs.networks.iter().flat_map(Network::ranges).collect();
         let in_blocks = inputs.ipam.node_addresses().map(|(address, _)| address);
         let on_underlay =
             inputs.peers.with_local(inputs.local).flat_map(|node| node.all_addresses().collect::<Vec<_>>());

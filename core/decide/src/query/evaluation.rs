@@ -7,14 +7,16 @@ mod forwarding;
 mod frontend;
 pub(crate) mod observed;
 
-use tartan_model::{Direction, DomainName, NodeId, Protocol, Verdict};
+use tartan_model::{Direction, DomainName, NodeId, Verdict};
 use tartan_objects::http::HttpRequest;
 use tartan_policy::explain::{Explanation, Flow};
-use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
+use tartan_policy::mesh::{Addressing, Journey};
+use tartan_policy::request::NormalizedRequest;
 
 use crate::World;
+use crate::policy::endpoints::EndpointId;
+use crate::query::policies;
 use crate::query::topology::Topology;
-use crate::query::{policies, proxy};
 
 pub(crate) use entry::ServiceEntry;
 pub(crate) use forwarding::denying_node;
@@ -30,6 +32,7 @@ pub(crate) struct Attempt<'a> {
     /// The connection as it was before a published port translated it.
     pub(crate) pre_dnat: Option<Flow>,
     pub(crate) entry: Option<ServiceEntry>,
+    pub(crate) addressing: &'a Addressing,
     /// A request on the connection, from a client without a certificate.
     pub(crate) http: Option<&'a HttpRequest>,
 }
@@ -66,8 +69,14 @@ impl Outcome {
 }
 
 impl Attempt<'_> {
+    /// Returns a connection that an application could open.
     pub(crate) fn new(flow: Flow, names: &[DomainName]) -> Attempt<'_> {
-        Attempt { flow, names, pre_dnat: None, entry: None, http: None }
+        Attempt { flow, names, pre_dnat: None, entry: None, addressing: &Addressing::AnyService, http: None }
+    }
+
+    /// Returns a connection as it was seen on the network.
+    pub(crate) fn seen(flow: Flow, names: &[DomainName]) -> Attempt<'_> {
+        Attempt { addressing: &Addressing::Packet, ..Attempt::new(flow, names) }
     }
 
     pub(crate) fn evaluate(&self, world: &World, topology: &impl Topology) -> Outcome {
@@ -84,12 +93,10 @@ impl Attempt<'_> {
     fn direct(&self, world: &World, topology: &impl Topology) -> Outcome {
         let flow = &self.flow;
         let mut outcome = Outcome::allowed(*flow);
-        outcome.policies = match self.request(world, topology, flow, &Direction::ALL) {
-            Some(result) => result,
-            None => policies::of_both_ends(world, topology, flow, self.names),
-        };
+        outcome.policies = policies::of_both_ends(world, topology, self);
+        let sent = self.journey(world).route(flow).map_or(*flow, |route| route.first_hop(flow));
         if !outcome.is_denied()
-            && let Some((node, result)) = denying_node(world, topology, flow, &self.pre_dnat.unwrap_or(*flow))
+            && let Some((node, result)) = denying_node(world, topology, &sent, &self.pre_dnat.unwrap_or(sent))
         {
             outcome.deny_forwarding(node, result);
         }
@@ -102,47 +109,23 @@ impl Attempt<'_> {
         if outcome.is_denied() {
             return outcome;
         }
-        if let Some(result) = self.request(world, topology, &flow, &[Direction::Ingress]) {
-            outcome.policies.append(result);
-        } else if topology.evaluated_directions(&flow).0.contains(&Direction::Ingress) {
-            let seen = topology.flow_at(Direction::Ingress, &flow);
-            outcome.policies.append(world.policy.rulebook().explain_side(&seen, Direction::Ingress, &[]));
+        if topology.evaluated_directions(&flow).0.contains(&Direction::Ingress) {
+            let addressing = if *self.addressing == Addressing::Packet {
+                &Addressing::Packet
+            } else {
+                &Addressing::Frontend
+            };
+            let journey = Attempt { addressing, ..*self }.journey(world);
+            outcome.policies.append(journey.explain_side(
+                &topology.flow_at(Direction::Ingress, &flow),
+                Direction::Ingress,
+                &[],
+            ));
         }
         outcome
     }
 
-    /// Evaluates the HTTP request on these sides. Returns `None` if there is no request, or no proxy that could evaluate it.
-    fn request(
-        &self,
-        world: &World,
-        topology: &impl Topology,
-        flow: &Flow,
-        sides: &[Direction],
-    ) -> Option<Explanation> {
-        let http = self.http.filter(|_| flow.protocol == Protocol::Tcp.number() && self.names.is_empty())?;
-        let request = ProxyRequest {
-            http: Some(NormalizedRequest::from(http)),
-            by_istio: proxy::has_istio_proxy(world, flow.server),
-        };
-        let rulebook = world.policy.rulebook();
-        let (mut evaluated, _) = topology.evaluated_directions(flow);
-        evaluated.retain(|side| sides.contains(side));
-        match evaluated.as_slice() {
-            [_, _] if topology.flow_at(Direction::Ingress, flow) == *flow => {
-                Some(rulebook.explain_request(flow, &Certificate::None, &request))
-            }
-            [Direction::Ingress] => {
-                let rules = rulebook.request_rules(flow, &Certificate::None);
-                let (verdict, decisive) = rules.evaluate(&request);
-                let steps = decisive.cloned().into_iter().collect();
-                Some(Explanation {
-                    verdict,
-                    decisive: decisive.cloned(),
-                    steps,
-                    allowed_requests: Vec::new(),
-                })
-            }
-            _ => None,
-        }
+    pub(crate) fn journey<'w>(&self, world: &'w World) -> Journey<'w, EndpointId> {
+        Journey::new(world.policy.engine(), self.addressing.clone(), self.http.map(NormalizedRequest::from))
     }
 }

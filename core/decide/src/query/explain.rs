@@ -7,6 +7,7 @@ mod names;
 pub(super) mod path;
 pub(crate) mod routing;
 pub(crate) mod service;
+mod service_mesh;
 mod stages;
 mod text;
 mod trace;
@@ -15,6 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::{Explain, Explanation, Party};
 use tartan_policy::explain::Flow;
+use tartan_policy::mesh::Addressing;
 
 use crate::lookups::{self, Age};
 use crate::query::resolve::{self, ExplainError};
@@ -44,7 +46,7 @@ pub fn explain(
     {
         return Err(ExplainError::NoService(address, range));
     }
-    let mut trace = trace(world, routing, query)?;
+    let mut trace = trace(world, routing, query, None)?;
     if let Some(finding) = stages::unpublished(world, &trace) {
         trace =
             Trace { findings: vec![finding], ..Trace::new(&trace.query, (trace.from, trace.flow.server)) };
@@ -63,10 +65,11 @@ pub fn explain_service(
     ServiceTargets { service: name, endpoints: backends, entry, doubt, .. }: &ServiceTargets,
     routing: &impl RoutingState,
 ) -> Result<Option<Explanation>, ExplainError> {
+    let service = name.parse().ok().map(|name| Addressing::Service(name, query.port));
     let to_backend = |backend: &SocketAddr| {
         let query =
             Explain { destination: Party::Address(backend.ip()), port: backend.port(), ..query.clone() };
-        let direct = trace(world, routing, &query)?;
+        let direct = trace(world, routing, &query, service.as_ref())?;
         let Some(entry) = entry else { return through_kube_proxy(world, routing, direct) };
         if entry.is_direct(world) || direct.isolation().is_some() {
             return Ok(direct);
@@ -106,7 +109,12 @@ pub fn explain_service(
     }))
 }
 
-fn trace(world: &World, routing: &dyn RoutingState, query: &Explain) -> Result<Trace, ExplainError> {
+fn trace(
+    world: &World,
+    routing: &dyn RoutingState,
+    query: &Explain,
+    service: Option<&Addressing>,
+) -> Result<Trace, ExplainError> {
     let assigned = |party: &Party| match party {
         Party::Address(address) => Party::Address(world.policy.assigned_address(*address)),
         other => other.clone(),
@@ -120,7 +128,7 @@ fn trace(world: &World, routing: &dyn RoutingState, query: &Explain) -> Result<T
         Party::Name(name) => names::pairs(world, &query, name)?,
         _ => resolve::address_pairs(world, &query)?,
     };
-    let traces = pairs.into_iter().map(|pair| trace_pair(world, routing, &query, pair));
+    let traces = pairs.into_iter().map(|pair| trace_pair(world, routing, (&query, service), pair));
     let none = || ExplainError::NoFamily { from: query.source.clone(), to: query.destination.clone() };
     let (mut trace, denied, count) = first_denied(traces.collect()).ok_or_else(none)?;
     if count > 1 {
@@ -129,9 +137,14 @@ fn trace(world: &World, routing: &dyn RoutingState, query: &Explain) -> Result<T
     Ok(trace)
 }
 
-fn trace_pair(world: &World, routing: &dyn RoutingState, query: &Explain, pair: (IpAddr, IpAddr)) -> Trace {
+fn trace_pair(
+    world: &World,
+    routing: &dyn RoutingState,
+    (query, service): (&Explain, Option<&Addressing>),
+    pair: (IpAddr, IpAddr),
+) -> Trace {
     let follow = |stages: &[Stage]| {
-        let mut trace = Trace::new(query, pair);
+        let mut trace = Trace { service: service.cloned(), ..Trace::new(query, pair) };
         for stage in stages {
             let finding = trace.isolation().is_none().then(|| stage(world, routing, &mut trace)).flatten();
             trace.findings.extend(finding);
@@ -159,8 +172,12 @@ fn through_kube_proxy(
         && let Some(node) = client.and_then(|node| addresses::node_name(world, node))
         && let Some(hint) = routing.service_masquerade(direct.from)
     {
-        let masqueraded =
-            trace(world, routing, &Explain { source: Party::Node(node.clone()), ..direct.query.clone() })?;
+        let masqueraded = trace(
+            world,
+            routing,
+            &Explain { source: Party::Node(node.clone()), ..direct.query.clone() },
+            None,
+        )?;
         if masqueraded.is_denied_on_ingress() {
             direct = Trace { from: direct.from, ..masqueraded };
         }

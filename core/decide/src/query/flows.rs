@@ -1,15 +1,15 @@
 //! Describes connections for the flow log: who the ends are, what policies decide, and which path packets take.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::RuleName;
 use tartan_api::flows::{
     ConnectionKey, Decision, Description, DirectedRule, Evaluation, EvaluationQuery, Party, PartyKind,
-    StandIn,
+    ProxiedRequest, StandIn,
 };
 use tartan_dataplane::Denial;
-use tartan_model::{Cidr, Direction, NAME_SERVERS, NodeId, Path, Verdict};
+use tartan_model::{Cidr, Direction, NAME_SERVERS, NodeId, Path, ProtocolNumber, Verdict};
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::network::Network;
 use tartan_objects::object::PolicyObjectKind;
@@ -64,7 +64,52 @@ pub fn describe_new_connection(world: &World, key: &ConnectionKey) -> Option<Des
 fn describe_allowed(world: &World, key: &ConnectionKey, age: Age) -> Option<Description> {
     let flow = flow_of(world, key, DEFAULT_CLIENT_PORT);
     let names = || lookups::names(world, &flow, Age::Established);
-    describe(world, &flow, age, || decision(world, &policies::of_both_ends(world, world, &flow, &names())))
+    describe(world, &flow, age, || {
+        decision(world, &policies::of_both_ends(world, world, &Attempt::seen(flow, &names())))
+    })
+}
+
+/// Describes a request that a proxy has asked about, once for each workload that may have got it.
+pub fn describe_request(
+    world: &World,
+    (client, target): (IpAddr, SocketAddr),
+    request: &ProxiedRequest,
+    verdict: Verdict,
+) -> Vec<(SocketAddr, Description)> {
+    let mut servers = world.policy.rulebook().service_workloads(target);
+    if servers.is_empty() {
+        servers.push(target);
+    }
+    let mut all = Vec::new();
+    for server in servers {
+        let flow = flow_of(
+            world,
+            &ConnectionKey { protocol: ProtocolNumber::TCP.0, client, server },
+            DEFAULT_CLIENT_PORT,
+        );
+        let decide = || {
+            let explanation = check(world, &flow, request);
+            // A certificate or another of the Service's pods may have decided, or the policies have changed since.
+            if explanation.verdict == verdict {
+                decision(world, &explanation)
+            } else {
+                Decision::unexplained(verdict)
+            }
+        };
+        all.extend(
+            describe(world, &flow, Age::Established, decide)
+                .map(|it| (server, Description { path: None, ..it })),
+        );
+    }
+    all
+}
+
+fn check(world: &World, flow: &Flow, request: &ProxiedRequest) -> Explanation {
+    if addresses::is_own_address(world, flow.client) {
+        return Explanation::allowed();
+    }
+    let http = request.http();
+    Attempt { http: http.as_ref(), ..Attempt::new(*flow, &[]) }.journey(world).explain_check(flow)
 }
 
 /// A denied packet's connection.
@@ -143,9 +188,15 @@ pub fn node_and_name_at(world: &World, address: IpAddr) -> Option<(NodeId, Strin
 fn evaluate_in(world: &World, topology: &impl Topology, query: &EvaluationQuery) -> Evaluation {
     let mut decisions = Vec::new();
     let mut served = BTreeSet::new();
+    let requests: BTreeMap<usize, &ProxiedRequest> =
+        query.requests.iter().map(|(index, it)| (*index, it)).collect();
     for (index, key) in query.connections.iter().enumerate() {
         let names = query.names.get(index).map_or(&[][..], Vec::as_slice);
-        let attempt = Attempt::new(flow_of(world, key, DEFAULT_CLIENT_PORT), names);
+        let attempt = Attempt::seen(flow_of(world, key, DEFAULT_CLIENT_PORT), names);
+        if let Some(request) = requests.get(&index) {
+            decisions.push(decision(world, &check(world, &attempt.flow, request)));
+            continue;
+        }
         let entrance = query.entrances.get(index).and_then(Option::as_ref);
         let (outcome, is_served) = observed::evaluate(world, topology, attempt, entrance);
         decisions.push(decision(world, &outcome.policies));
@@ -169,7 +220,7 @@ fn evaluate_in(world: &World, topology: &impl Topology, query: &EvaluationQuery)
     }
 }
 
-/// Returns false for policies that may decide about HTTP requests or about nodes' own traffic, which the log lacks.
+/// Returns false for policies that Istio enforces or that may decide about nodes' own traffic, which the log lacks.
 fn is_observable(world: &World, policy: &Policy) -> bool {
     match policy.id.kind {
         Kind::Object(PolicyObjectKind::GlobalNetworkPolicy) => world.policy.hosts().all().is_empty(),
@@ -218,6 +269,7 @@ fn describe(world: &World, flow: &Flow, age: Age, decide: impl FnOnce() -> Decis
             server.party.egress_address = Some(source);
         }
     }
+    server.party.tunnel_ports = world.policy.rulebook().ports_in_tunnel(flow);
     let remote = |end: &Owner, address| {
         let node = end.node.filter(|node| *node != world.local.id())?;
         path_to(world, node, address)

@@ -158,7 +158,7 @@ fn denying_step(world: &World, topology: &TopologySnapshot, connection: &Connect
     let flow = Flow { client: client.ip(), server: server.ip(), protocol, port, client_port };
     let flow = world.policy.aliases().evaluated(flow);
     let names = lookups::names(world, &flow, Age::Established);
-    let (outcome, _) = observed::evaluate(world, topology, Attempt::new(flow, &names), None);
+    let (outcome, _) = observed::evaluate(world, topology, Attempt::seen(flow, &names), None);
     if outcome.is_denied() { outcome.policies.decisive } else { None }
 }
 

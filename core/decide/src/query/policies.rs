@@ -1,27 +1,26 @@
 //! Evaluates the policies of a connection's two ends, and names their rules. `explain`, `denied` and the flow log share this.
 
 use tartan_api::explain::{RuleName, SourceLocation};
-use tartan_model::{DomainName, ObjectName, PolicyName, Verdict};
+use tartan_model::{ObjectName, PolicyName, Verdict};
 use tartan_objects::meta::Annotations;
 use tartan_objects::object::PolicyObject;
-use tartan_policy::explain::{Explanation, Flow};
+use tartan_policy::explain::Explanation;
 use tartan_policy::form::{Kind, PolicyId};
 
 use crate::World;
+use crate::query::evaluation::Attempt;
 use crate::query::topology::Topology;
 
-/// Evaluates the client's egress policies and the server's ingress policies. `names` are those by which the client has
-/// looked up the server.
+/// Evaluates the client's egress policies and the server's ingress policies.
 pub(crate) fn of_both_ends(
     world: &World,
     topology: &impl Topology,
-    flow: &Flow,
-    names: &[DomainName],
+    attempt @ Attempt { flow, names, .. }: &Attempt<'_>,
 ) -> Explanation {
-    let mut all = Explanation::allowed();
+    let (mut all, journey) = (Explanation::allowed(), attempt.journey(world));
     for side in topology.evaluated_directions(flow).0 {
         if all.verdict == Verdict::Allow {
-            all.append(world.policy.rulebook().explain_side(&topology.flow_at(side, flow), side, names));
+            all.append(journey.explain_side(&topology.flow_at(side, flow), side, names));
         }
     }
     all

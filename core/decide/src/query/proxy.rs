@@ -10,7 +10,7 @@ use std::time::Duration;
 use tartan_dataplane::Connection;
 use tartan_model::{AttachmentKey, Endpoint, ObjectName, PodName};
 use tartan_objects::http::HttpRequest;
-use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, TRUST_DOMAIN, spiffe_account};
+use tartan_objects::istio::{GATEWAY_NAME, MANAGED, TRUST_DOMAIN, spiffe_account};
 use tartan_objects::label::Labels;
 use tartan_policy::explain::{Flow, Step};
 use tartan_policy::request::Certificate;
@@ -21,9 +21,6 @@ use crate::{Phase, World, addresses};
 
 /// Proxies handle only TCP connections.
 const TCP: u8 = 6;
-
-/// The value of [`PROXY_LABEL`] on a pod whose proxy was injected by Istio.
-const ISTIO: &str = "istio";
 
 /// The source addresses that Istio gives to kubelet's health probes in ambient mode, in place of the node's address
 /// (Istio, "Ambient and Kubernetes NetworkPolicy").
@@ -55,12 +52,7 @@ pub struct ProxyQuestion {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProxyAnswer {
     /// Evaluate each request on the connection with these rules.
-    Rules {
-        rules: RequestRules,
-        /// True if the proxy is Istio's, which itself enforces the conditions that only it can see.
-        by_istio: bool,
-        lifetime: AnswerLifetime,
-    },
+    Rules { rules: RequestRules, lifetime: AnswerLifetime },
     /// The client address belongs to this node, which may always reach its own pods. Masqueraded clients have that
     /// address too, so the caller must ask again with the connection's original source address.
     OwnNode,
@@ -124,56 +116,83 @@ pub fn answer_proxy(world: &World, question: &ProxyQuestion) -> ProxyAnswer {
     let (pod, labels) = (&attached.endpoint, world.workloads.labels_of(&attached.endpoint));
     let server = question.server.ip();
     if pod.addresses.contains(&server) || (server.is_loopback() && question.client.is_loopback()) {
-        return answer_sidecar(world, question, pod, &labels);
+        return answer_sidecar(world, question, pod);
     }
     match waypoint_of(pod, &labels) {
-        Some(waypoint) => answer_waypoint(world, question, &waypoint),
+        Some(waypoint) => answer_waypoint(world, question, pod, &waypoint),
         None => ProxyAnswer::Unknown,
     }
 }
 
-fn answer_sidecar(world: &World, question: &ProxyQuestion, pod: &Endpoint, labels: &Labels) -> ProxyAnswer {
+fn answer_sidecar(world: &World, question: &ProxyQuestion, pod: &Endpoint) -> ProxyAnswer {
     let client = question.client;
     let is_own_node = addresses::is_own_address(world, client);
     if !question.is_original_client && (is_own_node || ISTIO_PROBE_SOURCES.contains(&client)) {
         return ProxyAnswer::OwnNode;
     }
-    let by_istio = is_injected_by_istio(labels);
     if is_own_node || client.is_loopback() || pod.addresses.contains(&client) {
-        let lifetime = AnswerLifetime::UntilAnyChange;
-        return ProxyAnswer::Rules { rules: RequestRules::default(), by_istio, lifetime };
+        return ProxyAnswer::Rules {
+            rules: RequestRules::default(),
+            lifetime: AnswerLifetime::UntilAnyChange,
+        };
     }
+    let rules =
+        |flow: &Flow, certificate: &Certificate| world.policy.rulebook().request_rules(flow, certificate);
     answer_with_rules(
         world,
         question,
         &[question.server],
         &question.principal,
-        by_istio,
+        rules,
         AnswerLifetime::UntilEndpointsChange,
     )
 }
 
 /// Answers a waypoint. The client identity that the waypoint forwards is trusted, because the waypoint has seen the
 /// certificate.
-fn answer_waypoint(world: &World, question: &ProxyQuestion, waypoint: &ObjectName) -> ProxyAnswer {
+fn answer_waypoint(
+    world: &World,
+    question: &ProxyQuestion,
+    pod: &Endpoint,
+    waypoint: &ObjectName,
+) -> ProxyAnswer {
+    let rulebook = world.policy.rulebook();
     let is_pod = !addresses::pods_at(world, question.server.ip()).is_empty();
-    let (servers, lifetime) = if is_pod {
-        (vec![question.server], AnswerLifetime::UntilEndpointsChange)
-    } else {
-        let backends = world.policy.rulebook().service_backends(question.server);
-        (backends.unwrap_or_default(), AnswerLifetime::UntilAnyChange)
-    };
-    let uses_waypoint = |server: &SocketAddr| {
-        let pods = addresses::pods_at(world, server.ip());
-        let uses_waypoint =
-            |pod: &EndpointId| world.policy.rulebook().waypoint(pod).as_ref() == Some(waypoint);
-        // Without a service mesh, policies ignore waypoints, so an answer cannot allow any additional traffic.
-        !pods.is_empty() && (pods.iter().all(uses_waypoint) || !world.networks.has_service_mesh())
-    };
-    if servers.is_empty() || !servers.iter().all(uses_waypoint) {
+    let backends = if is_pod { None } else { rulebook.service_backends(question.server) };
+    // An unknown address may be that of a new Service or pod, or a route may lead from it to any pod of the waypoint.
+    if !is_pod
+        && backends.is_none()
+        && !is_service_entry(question.server.ip())
+        && rulebook.protects_users_of(waypoint)
+    {
         return ProxyAnswer::Unknown;
     }
-    answer_with_rules(world, question, &servers, &question.forwarded_principal, true, lifetime)
+    let servers = backends.unwrap_or_else(|| vec![question.server]);
+    // Without a service mesh, policies ignore waypoints, so an answer cannot allow any additional traffic.
+    let uses_waypoint =
+        |pod: EndpointId| rulebook.waypoints(&pod).contains(waypoint) || !world.networks.has_service_mesh();
+    if !servers.iter().flat_map(|server| addresses::pods_at(world, server.ip())).all(uses_waypoint) {
+        return ProxyAnswer::Unknown;
+    }
+    let own = pod.addresses.iter().find(|own| own.is_ipv4() == question.client.is_ipv4());
+    let Some(own) = own.or(pod.addresses.first()) else { return ProxyAnswer::Unknown };
+    let rules = |flow: &Flow, certificate: &Certificate| rulebook.waypoint_rules(flow, *own, certificate);
+    answer_with_rules(
+        world,
+        question,
+        &servers,
+        &question.forwarded_principal,
+        rules,
+        AnswerLifetime::UntilAnyChange,
+    )
+}
+
+/// Returns true for the addresses that Istio assigns to ServiceEntries (`PILOT_IP_AUTOALLOCATE_IPV4_PREFIX` and its IPv6 twin).
+fn is_service_entry(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => matches!(address.octets(), [240, 240, ..]),
+        IpAddr::V6(address) => matches!(address.segments(), [0x2001, 2, 0, ..]),
+    }
 }
 
 /// Returns the combined request rules of these servers. A request is allowed only if every server allows it.
@@ -182,21 +201,22 @@ fn answer_with_rules(
     question: &ProxyQuestion,
     servers: &[SocketAddr],
     uri: &str,
-    by_istio: bool,
+    rules_of: impl Fn(&Flow, &Certificate) -> RequestRules,
     lifetime: AnswerLifetime,
 ) -> ProxyAnswer {
-    let certificate = match verify_certificate(world, question, uri) {
-        Ok(certificate) => certificate,
-        Err(account) => return ProxyAnswer::OtherAccount { account: account.to_string() },
-    };
+    let certificate = verify_certificate(world, question, uri);
     let (client, client_port) = (question.client, question.client_port);
     let mut rules = RequestRules::default();
     for server in servers {
         let flow = Flow { client, server: server.ip(), protocol: TCP, port: server.port(), client_port };
-        rules.extend(world.policy.rulebook().request_rules(&flow, &certificate));
+        rules.extend(rules_of(&flow, certificate.as_ref().unwrap_or(&Certificate::None)));
+    }
+    // A gateway passes on the certificates of other clusters' pods, which matters only if a policy applies.
+    if let Some(account) = certificate.err().filter(|_| !rules.is_empty()) {
+        return ProxyAnswer::OtherAccount { account: account.to_string() };
     }
     let lifetime = if rules.depends_on_client_port() { AnswerLifetime::ThisConnection } else { lifetime };
-    ProxyAnswer::Rules { rules, by_istio, lifetime }
+    ProxyAnswer::Rules { rules, lifetime }
 }
 
 /// Returns the service account in a client's certificate. A certificate from outside this mesh counts as no
@@ -251,26 +271,12 @@ pub fn pods_needing_proxy(
     pods.iter().filter_map(reached).collect()
 }
 
-/// Returns true if the server's requests go through an Istio proxy, either a sidecar or a waypoint.
-pub(crate) fn has_istio_proxy(world: &World, server: IpAddr) -> bool {
-    addresses::pods_at(world, server).iter().any(|pod| {
-        let has_sidecar =
-            world.policy.engine().endpoint(pod).is_some_and(|pod| is_injected_by_istio(&pod.labels));
-        has_sidecar || world.policy.rulebook().waypoint(pod).is_some()
-    })
-}
-
 /// Returns the local pods whose proxies the agent must answer.
 pub fn proxied_pods(world: &World) -> impl Iterator<Item = &Endpoint> {
     let pods = world.policy.proxies().pods().filter_map(|key| world.workloads.endpoint(key));
     let pods = pods.filter(|attached| attached.phase != Phase::Leaving).map(|attached| &attached.endpoint);
     // Skip containers whose network namespace Docker has not created yet.
     pods.filter(|pod| !pod.is_outside())
-}
-
-/// Returns true if the labels show that Istio injected the pod's proxy.
-fn is_injected_by_istio(labels: &Labels) -> bool {
-    labels.get(PROXY_LABEL).is_some_and(|proxy| proxy.as_str() == ISTIO)
 }
 
 /// Returns the name of the waypoint that this pod is an instance of, or `None` if the pod is not a waypoint.

@@ -33,7 +33,8 @@ const PROBE: &str = "169.254.7.127";
 
 const MESH: &str = "policy: true, serviceMesh: true";
 const GET_API: &str = "selector: app == 'web' || app == 'behind', ingress: [{action: Allow, protocol: TCP, \
-    source: {selector: app == 'frontend'}, http: {methods: [GET], paths: [{prefix: /api}]}}]";
+    source: {selector: app == 'frontend'}, destination: {ports: [80, 8080]}, \
+    http: {methods: [GET], paths: [{prefix: /api}]}}]";
 
 fn id() -> NodeId {
     NodeId::from_bytes([1; 16])
@@ -57,16 +58,14 @@ fn policy(spec: &str) -> Update {
         "{{apiVersion: projectcalico.org/v3, kind: NetworkPolicy, metadata: {{namespace: shop, name: web}}, \
          spec: {{{spec}}}}}"
     );
-    let Object::Policy(object) = parse("test", &text).unwrap().remove(0) else { panic!("{text}") };
-    Update::PolicyObject(object.kind(), object.name(), Some(Arc::new(object)))
+    object(&text)
 }
 
 fn waypoint_asks() -> Update {
     let text = "{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {namespace: shop, name: tartan}, \
         spec: {targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: waypoint}], action: CUSTOM, \
         provider: {name: tartan}, rules: [{}]}}";
-    let Object::Policy(object) = parse("test", text).unwrap().remove(0) else { panic!("{text}") };
-    Update::PolicyObject(object.kind(), object.name(), Some(Arc::new(object)))
+    object(text)
 }
 
 /// Returns the updates that add a local pod. The pod's service account has the same name as the pod.
@@ -171,9 +170,9 @@ fn spiffe(account: &str) -> String {
 /// Returns the verdict for an HTTP request, or the reason why no rules were evaluated.
 fn evaluate(world: &World, input: &ProxyQuestion, request: &str) -> String {
     match query::answer_proxy(world, input) {
-        ProxyAnswer::Rules { rules: calls, by_istio, .. } => {
+        ProxyAnswer::Rules { rules: calls, .. } => {
             let http = NormalizedRequest::from(&request.parse::<HttpRequest>().unwrap());
-            format!("{:?}", calls.evaluate(&ProxyRequest { http: Some(http), by_istio }).0)
+            format!("{:?}", calls.evaluate(&ProxyRequest { http: Some(http), by_istio: false }).0)
         }
         ProxyAnswer::OtherAccount { account } => format!("account {account}"),
         other => format!("{other:?}"),
@@ -262,9 +261,10 @@ fn certificate_must_match_service_account_of_client_pod() {
 
 #[test]
 fn external_client_needs_mesh_certificate_to_match_service_account() {
+    let ports = "protocol: TCP, destination: {ports: [80]}";
     let mut world = with_sockets(shop(MESH));
     let source = "{serviceAccounts: {names: [frontend]}}";
-    let rules = format!("selector: app == 'web', ingress: [{{action: Allow, source: {source}}}]");
+    let rules = format!("selector: app == 'web', ingress: [{{action: Allow, {ports}, source: {source}}}]");
     apply_batch(&mut world, [policy(&rules)]);
     let by = |principal: &str, own: &str| {
         let (principal, own_principal) = (principal.to_owned(), own.to_owned());
@@ -400,9 +400,10 @@ fn conditions_report_unenforceable_request_rules() {
 fn denied_requests_are_reported_with_their_rule() {
     let world = with_sockets(shop(MESH));
     let answer = query::answer_proxy(&world, &question("web", FRONTEND, WEB));
-    let ProxyAnswer::Rules { rules: calls, by_istio, .. } = answer else { panic!("expected request rules") };
+    let ProxyAnswer::Rules { rules: calls, .. } = answer else { panic!("expected request rules") };
     let http: HttpRequest = "POST example.com/api".parse().unwrap();
-    let (_, step) = calls.evaluate(&ProxyRequest { http: Some(NormalizedRequest::from(&http)), by_istio });
+    let (_, step) =
+        calls.evaluate(&ProxyRequest { http: Some(NormalizedRequest::from(&http)), by_istio: false });
     let refused = RefusedRequest {
         client: FRONTEND.parse().unwrap(),
         server: format!("{WEB}:80").parse().unwrap(),
@@ -429,4 +430,61 @@ fn denied_requests_are_reported_with_their_rule() {
     assert_eq!(rows[1].reason, "certificate");
     let request = connections[1].request.as_ref().unwrap();
     assert_eq!((request.method.as_str(), request.account.as_deref()), ("", Some("jobs/batch")));
+}
+
+/// Makes the policy object of a YAML document.
+fn object(text: &str) -> Update {
+    let Object::Policy(object) = parse("test", text).unwrap().remove(0) else { panic!("{text}") };
+    Update::PolicyObject(object.kind(), object.name(), Some(Arc::new(object)))
+}
+
+#[test]
+fn waypoint_answers_for_a_service_that_names_it() {
+    let mut world = with_sockets(shop(MESH));
+    let service = |labels: &str| {
+        object(&format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{namespace: shop, name: web, labels: {{{labels}}}}}, \
+             spec: {{clusterIP: 10.96.0.7, selector: {{app: web}}, ports: [{{port: 80}}]}}}}"
+        ))
+    };
+    let ask =
+        |world: &World, client: &str| evaluate(world, &question("waypoint", client, "10.96.0.7"), "GET /api");
+    apply_batch(&mut world, [service("")]);
+    assert_eq!(ask(&world, FRONTEND), "Unknown");
+    let _ = world.take_invalidation();
+    apply_batch(&mut world, [service("istio.io/use-waypoint: waypoint")]);
+    assert_eq!(world.take_invalidation(), CacheInvalidation::All);
+    assert_eq!([FRONTEND, BATCH].map(|client| ask(&world, client)), ["Allow", "Deny"]);
+}
+
+#[test]
+fn waypoint_enforces_the_clients_egress_policies() {
+    let mut world = with_sockets(shop(MESH));
+    let ask = |world: &World| {
+        [BEHIND, "240.240.0.2"]
+            .map(|server| evaluate(world, &question("waypoint", FRONTEND, server), "GET /api"))
+    };
+    assert_eq!(ask(&world), ["Allow", "Allow"]);
+    let rules = "[{action: Deny, destination: {selector: app == 'behind'}}, {action: Allow}]";
+    apply_batch(&mut world, [policy(&format!("selector: app == 'frontend', egress: {rules}"))]);
+    assert_eq!(ask(&world), ["Deny", "Allow"]);
+}
+
+#[test]
+fn lookups_of_ztunnel_count_for_the_pods_with_rules_by_name() {
+    let mut world = shop(MESH);
+    let by_name =
+        "selector: app == 'frontend', egress: [{action: Allow, destination: {domains: [other.example]}}]";
+    let pods = [
+        pod("istio-system", "ztunnel", "10.244.1.20", &[]),
+        pod("istio-system", "istiod", "10.244.1.21", &[]),
+    ];
+    apply_batch(&mut world, pods.into_iter().flatten().chain([policy(by_name)]));
+    let clients = query::lookup_clients(&world);
+    let is_shared = |address: &str| {
+        clients
+            .get(&address.parse().unwrap())
+            .is_some_and(|it| it.addresses.contains(&FRONTEND.parse().unwrap()))
+    };
+    assert_eq!(["10.244.1.20", "10.244.1.21"].map(is_shared), [true, false]);
 }

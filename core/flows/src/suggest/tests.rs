@@ -248,3 +248,22 @@ fn a_single_rule_by_dns_name_needs_no_kubernetes_policy() {
     let text = policy.to_staged_yaml(CALICO);
     assert!(text.contains("kind: StagedNetworkPolicy") && text.ends_with("- api.example\n"), "{text}");
 }
+
+#[test]
+fn an_unchecked_tunnel_gets_a_policy_that_closes_the_unknown_ports() {
+    let (mut tunnel, plain) = (edge(15008), edge(9187));
+    assert!(port_restrictions(&[&tunnel, &plain]).is_empty());
+    tunnel.destination.tunnel_ports = Some([5432].into());
+    let text = port_restrictions(&[&tunnel, &plain]).into_values().flatten().next().unwrap();
+    assert!(text.contains(r#"notPorts: ["5432","9187"]"#), "{text}");
+    assert!(tartan_objects::object::parse("suggested", &text).is_ok(), "{text}");
+}
+
+#[test]
+fn only_a_waypoint_that_does_not_ask_gets_a_rule_for_its_tunnel() {
+    let mut tunnel = edge(15008);
+    tunnel.source.labels = labels("app=waypoint gateway.istio.io/managed=istio.io-mesh-controller");
+    assert!(policies(&Cluster::default(), std::slice::from_ref(&tunnel)).0.contains("ingress: []"));
+    tunnel.destination.tunnel_ports = Some([5432].into());
+    assert!(policies(&Cluster::default(), &[tunnel]).0.contains("port: 15008"));
+}

@@ -22,6 +22,8 @@ pub(super) struct Classifier<'a> {
     groups: &'a Groups<'a>,
     /// For each group, the pods and network sets at its primary address and at its source address towards pods.
     occupants: Vec<[Vec<Occupant<'a>>; 2]>,
+    /// For each group, the number of its role in the service mesh, which decides how its connections travel.
+    roles: Vec<usize>,
     /// The groups with an occupant that a selector matches, sorted.
     by_selector: HashMap<SelectorId, Vec<usize>>,
     conditions: HashMap<PeerMatch, Rc<Condition>>,
@@ -58,6 +60,7 @@ struct Partition {
 #[derive(PartialEq, Eq, Hash)]
 struct ClassKey {
     is_pod: bool,
+    role: usize,
     matches: Vec<GroupMatch>,
     /// The group's named ports, limited to names that the rules use.
     ports: Vec<NamedPort>,
@@ -94,7 +97,7 @@ impl<'a> Classifier<'a> {
         survey: usize,
     ) -> Classifier<'a> {
         let criteria = rulebook.criteria();
-        let mut occupants = Vec::new();
+        let (mut occupants, mut roles, mut numbers) = (Vec::new(), Vec::new(), HashMap::new());
         let mut by_selector: HashMap<SelectorId, Vec<usize>> = HashMap::new();
         for group in 0..groups.count() {
             let addresses = [false, true].map(|to_pods| groups.get(group)?.address(survey, to_pods));
@@ -107,12 +110,20 @@ impl<'a> Classifier<'a> {
             for selector in selectors {
                 by_selector.entry(selector).or_default().push(group);
             }
+            let pod = both.iter().flatten().find_map(|occupant| Some(occupant.pod.as_ref()?.0));
+            let next = numbers.len();
+            roles.push(
+                *numbers
+                    .entry(pod.map(|pod| rulebook.engine().mesh_role(pod)).unwrap_or_default())
+                    .or_insert(next),
+            );
             occupants.push(both);
         }
         Classifier {
             criteria,
             groups,
             occupants,
+            roles,
             by_selector,
             conditions: HashMap::new(),
             partitions: HashMap::new(),
@@ -252,6 +263,7 @@ impl<'a> Classifier<'a> {
         }
         ClassKey {
             is_pod: self.groups.get(group).is_some_and(|group| group.kind == Kind::Pod),
+            role: self.roles.get(group).copied().unwrap_or_default(),
             matches,
             ports,
             unique_group: (occupants.len() != 1 || port_lists.len() > 1).then_some(group),

@@ -20,6 +20,7 @@ use super::sides::{Outcome, ResultPool, Scope, SideResults, Sides};
 use super::spans::{add_range, overlay};
 use super::{DecidingRule, Differences, EvaluatedEnds};
 use crate::engine::Key;
+use crate::mesh::Journey;
 use crate::ranges::{merge_ranges, without};
 
 /// Port ranges of one protocol where the verdict or the allowed HTTP requests change. `C` represents the allowed
@@ -157,7 +158,7 @@ impl<'a, K: Key> Comparison<'a, K> {
                     if endpoint.is_host() {
                         return None;
                     }
-                    policies.extend(engine.policies_of_pod(slot, direction));
+                    policies.extend(Journey::policies(engine, slot, direction));
                 }
             }
             Some(policies)

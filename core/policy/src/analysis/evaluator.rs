@@ -14,13 +14,15 @@ use super::spans::first_port;
 use crate::Rulebook;
 use crate::engine::{Engine, Key};
 use crate::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
-use crate::form::{PeerMatch, Policy, PortSet, Ports, Rule};
+use crate::form::{PeerMatch, Policy, PortSet, Ports, Rule, TCP};
+use crate::mesh::{Addressing, Journey};
 use crate::ports::{ICMP, WITH_PORTS};
 use crate::rule_matcher::reply_direction;
 
 /// Evaluates a survey's rules for pairs of groups.
 pub(super) struct GroupEvaluator<'a, K> {
     engine: &'a Engine<K>,
+    journey: Journey<'a, K>,
     groups: &'a Groups<'a>,
     /// The survey's index among those that `groups` was built from.
     survey: usize,
@@ -67,7 +69,9 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
         budget: &'a Budget,
     ) -> GroupEvaluator<'a, K> {
         let classifier = Classifier::new(rulebook, groups, survey);
-        GroupEvaluator { engine: rulebook.engine(), groups, survey, protocols, classifier, budget }
+        let (engine, journey) =
+            (rulebook.engine(), Journey::new(rulebook.engine(), Addressing::AnyService, None));
+        GroupEvaluator { engine, journey, groups, survey, protocols, classifier, budget }
     }
 
     /// Divides all groups into the classes that the rules of `own_group` distinguish. Returns None if no policy applies
@@ -96,11 +100,15 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
         let mut representatives = Vec::new();
         for &group in &classes.representatives {
             let has_one_owner = self.classifier.has_one_owner(group, to_pods);
+            let is_meshed = self
+                .flow((own_group, direction), group, (TCP, 1, 1))
+                .is_some_and(|it| self.journey.route(&it).is_some());
             let mut matching = Vec::new();
             for (rule, conditions) in rules.iter().zip(&of_rules) {
                 let is_certain = has_one_owner && rule.certificate.is_none() && rule.request.is_none();
                 let mut found = conditions.iter().filter_map(|it| it.groups.get(&group)).flatten();
-                if !is_certain || rule.peers.is_none() || found.any(is_possible) {
+                // In a mesh, a rule may be evaluated for a waypoint instead of the peer, or without the peer's identity.
+                if !is_certain || is_meshed || rule.peers.is_none() || found.any(is_possible) {
                     matching.push(rule);
                 }
             }
@@ -116,15 +124,35 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
         &self,
         (own_group, direction): (usize, Direction),
         other: usize,
-        (protocol, port, client_port): (u8, u16, u16),
+        ports: (u8, u16, u16),
         dns_names: &[DomainName],
     ) -> Option<Explanation> {
+        let flow = self.flow((own_group, direction), other, ports)?;
+        Some(self.journey.explain_side(&flow, direction, dns_names))
+    }
+
+    /// Evaluates the kernel's rules for a connection that Istio would carry in another way. Returns `None` for any other.
+    pub(super) fn evaluate_packets(
+        &self,
+        own: (usize, Direction),
+        other: usize,
+        ports: (u8, u16, u16),
+    ) -> Option<Explanation> {
+        let flow = self.flow(own, other, ports)?;
+        self.journey.route(&flow).map(|_| self.engine.explain_side(&flow, own.1))
+    }
+
+    fn flow(
+        &self,
+        (own_group, direction): (usize, Direction),
+        other: usize,
+        (protocol, port, client_port): (u8, u16, u16),
+    ) -> Option<Flow> {
         let (client, server) = self.address_pair(own_group, direction, other)?;
         // Protocols without ports use port 0.
         let has_ports = WITH_PORTS.contains(&protocol) || ICMP.contains(&protocol);
         let port = if has_ports { port } else { 0 };
-        let flow = Flow { client, server, protocol, port, client_port };
-        Some(self.engine.explain_named(&flow, direction, dns_names))
+        Some(Flow { client, server, protocol, port, client_port })
     }
 
     /// Returns true if the group consists of pods. The answer is the same for all groups in a class.
@@ -163,7 +191,7 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
         };
         for (slot, endpoint) in addresses.iter().flat_map(|address| self.engine.endpoints_at(*address)) {
             if !endpoint.is_host() {
-                self.engine.policies_of_pod(slot, direction).iter().for_each(|it| add(it, false));
+                Journey::policies(self.engine, slot, direction).iter().for_each(|it| add(it, false));
                 continue;
             }
             for stage in Stage::ALL {

@@ -70,7 +70,13 @@ impl Warnings {
     fn check_hairpin(&mut self, book: &Rulebook<String>, service: &ObjectName) {
         use PolicyObjectKind::{CalicoNetworkPolicy, GlobalNetworkPolicy};
         for flow in hairpin_flows(book, service) {
-            let explanation = book.engine().evaluate_sides(&flow, &Direction::ALL, None, &[]);
+            let explanation = book.engine().evaluate_sides(
+                &flow,
+                &Direction::ALL,
+                None,
+                &[],
+                crate::explain::Scope::Kernel,
+            );
             if explanation.verdict == Verdict::Deny
                 && let Some(step) = explanation.decisive
                 && matches!(step.policy.kind, Kind::Object(CalicoNetworkPolicy | GlobalNetworkPolicy))

@@ -237,6 +237,12 @@ impl<'a> Groups<'a> {
         self.names([&Subgroup { group, members: None }])
     }
 
+    /// Returns the addresses of a group's members in the first survey.
+    pub(super) fn addresses_of(&self, group: usize) -> impl Iterator<Item = IpAddr> {
+        let members = self.all.get(group).into_iter().flat_map(|group| &group.members);
+        members.filter_map(|member| Some(member.addresses.first()?.primary))
+    }
+
     /// Returns the indexes of all groups of a kind.
     pub(super) fn of_kind(&self, kind: Kind) -> Vec<usize> {
         (0..self.count()).filter(|group| self.is_of_kind(*group, kind)).collect()

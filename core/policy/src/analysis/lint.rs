@@ -3,21 +3,24 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_model::{Direction, Family, Names, Stage, Verdict};
-use tartan_objects::istio::{HBONE, PROXY_LABEL, has_proxy};
+use tartan_model::{Direction, Family, Names, Stage};
+use tartan_objects::istio::PROXY_LABEL;
 
 use super::budget::{Budget, TooLarge};
 use super::evaluator::{GroupEvaluator, Peers, Representative, protocols};
 use super::groups::{Groups, Kind};
+use super::tunnels::{Class, TunnelFindings};
 use super::{Finding, Survey};
-use crate::authorization::is_implied;
 use crate::engine::{Engine, Key};
-use crate::explain::{DEFAULT_CLIENT_PORT, Flow};
-use crate::form::{Action, Endpoint, PeerMatch, Policy, PolicyId, Ports, Rule, TCP, Traffic};
+use crate::explain::Step;
+use crate::form::{Action, Endpoint, PeerMatch, Policy, PolicyId, Ports, Rule, Traffic};
+use crate::mesh::authorization::is_implied;
+use crate::mesh::hazards::WITHOUT_PORTS;
+use crate::mesh::pod_policies::PodPolicies;
 use crate::ports::ICMP;
 use crate::rulebook::count_request_rules;
 use crate::selector_words::matches_nothing;
-use crate::{PolicyWarning, Selector, waypoint};
+use crate::{PolicyWarning, Selector};
 
 /// Maximum number of pods listed in a message.
 const MAX_LISTED_PODS: usize = 20;
@@ -36,8 +39,7 @@ struct Effects {
     matching_selectors: BTreeSet<PeerMatch>,
     /// The address families in which pods or host endpoints have addresses.
     families: BTreeSet<Family>,
-    /// Findings for policies that admit clients to a pod in Istio's ambient mode, but block its HBONE tunnel port.
-    blocked_tunnels: BTreeSet<Finding>,
+    tunnels: TunnelFindings,
     /// Policies that allow at least one connection.
     allowing: BTreeSet<PolicyId>,
     /// Policies that allow untracked packets whose replies no rule allows.
@@ -62,7 +64,8 @@ pub fn lint<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
             findings.extend(policies.into_iter().map(|policy| missing_tier(policy, &tier)));
         }
     }
-    findings.extend(effects.blocked_tunnels);
+    findings.extend(effects.tunnels.findings());
+    findings.extend(rules_without_ports(of.rulebook.engine()));
     findings
         .extend(effects.replies_denied.difference(&effects.allowing).cloned().map(replies_denied_finding));
     super::unmatched::explain_sets_of_names(of, &mut findings);
@@ -92,7 +95,20 @@ fn missing_proxy<K: Key>(engine: &Engine<K>, policy: &Policy) -> Option<Finding>
             "{rules} {ask} HTTP conditions and {matched} nothing; set serviceMesh: true in the ClusterNetwork"
         )
     };
-    Some(Finding { policy: policy.id.clone(), rule: None, code: "NobodyAsks", message, selector: None })
+    Some(Finding::new(policy.id.clone(), "NobodyAsks", message))
+}
+
+/// Reports the policies whose HTTP rules lack the ports of a pod's own Envoy.
+fn rules_without_ports<K: Key>(engine: &Engine<K>) -> Vec<Finding> {
+    let mut ids = BTreeSet::new();
+    for (slot, _) in engine.pods().filter(|(_, pod)| pod.has_proxy) {
+        ids.extend(
+            PodPolicies::new(engine, slot, Direction::Ingress)
+                .with_idle_http_rules()
+                .map(|policy| &policy.id),
+        );
+    }
+    ids.into_iter().map(|id| Finding::new(id.clone(), "HttpRuleWithoutPorts", WITHOUT_PORTS.into())).collect()
 }
 
 impl Effects {
@@ -104,11 +120,6 @@ impl Effects {
         for own_group in 0..groups.count() {
             let addresses = [false, true].map(|to_pods| groups.get(own_group)?.address(0, to_pods));
             let addresses: BTreeSet<IpAddr> = addresses.into_iter().flatten().collect();
-            let mut pods =
-                addresses.iter().flat_map(|address| engine.endpoints_at(*address)).map(|(_, pod)| pod);
-            let tunnel_pod = pods.find(|pod| receives_tunnels(engine, pod));
-            let directly =
-                tunnel_pod.filter(|pod| engine.waypoint_of(pod).is_none()).map(Endpoint::full_name);
             for direction in Direction::ALL {
                 for (slot, _) in addresses.iter().flat_map(|address| engine.endpoints_at(*address)) {
                     self.families.insert(family);
@@ -132,15 +143,12 @@ impl Effects {
                     }
                     representatives.retain(|it| seen.contains(&classes.class_of(it.group)));
                 }
-                let is_reached = self.record_group(
-                    &evaluator,
-                    (own_group, direction),
-                    directly.as_deref(),
-                    representatives,
-                );
-                if is_reached && direction == Direction::Ingress {
-                    self.blocked_tunnels
-                        .extend(tunnel_pod.and_then(|pod| waypoint_blocked(engine, pod, family)));
+                let own = (own_group, direction);
+                for representative in &representatives {
+                    self.record_class(&evaluator, own, representative);
+                    let class = classes.class_of(representative.group);
+                    let is_member = &|other| classes.class_of(other) == class;
+                    self.tunnels.record(engine, &groups, &Class { own, representative, is_member });
                 }
             }
         }
@@ -154,54 +162,37 @@ impl Effects {
         Ok(())
     }
 
-    /// Evaluates a group's rules against all peers, and records the rules that decide a connection. Returns true if the
-    /// rules allow TCP with some pod.
-    ///
-    /// `tunnel_pod` names a pod of the group if clients open HBONE tunnels to it directly, without a waypoint.
-    fn record_group<K: Key>(
+    /// Evaluates a group's rules for one class of peers, and records the rules that decide a connection.
+    fn record_class<K: Key>(
         &mut self,
         evaluator: &GroupEvaluator<'_, K>,
-        (own_group, direction): (usize, Direction),
-        tunnel_pod: Option<&str>,
-        peers: Vec<Representative>,
-    ) -> bool {
-        let tunnel_pod = tunnel_pod.filter(|_| direction == Direction::Ingress);
-        let mut is_reached = false;
-        for Representative { group: other, ports, client_ports } in peers {
-            let (mut is_allowed, mut blocked_by) = (false, None);
-            for (protocol, first, last) in &ports {
-                for client_port in &client_ports {
-                    let traffic = (*protocol, *first, *client_port);
-                    let Some(explanation) = evaluator.evaluate((own_group, direction), other, traffic, &[])
-                    else {
-                        continue;
-                    };
-                    let is_tcp = *protocol == TCP;
-                    is_allowed |= is_tcp && explanation.verdict == Verdict::Allow;
-                    if is_tcp && explanation.verdict == Verdict::Deny && (*first..=*last).contains(&HBONE) {
-                        blocked_by = explanation.decisive;
-                    }
-                    match explanation.steps.last() {
-                        Some(step) if step.replies_denied => {
-                            self.replies_denied.insert(step.policy.clone());
-                        }
-                        Some(step) if step.action == Some(Action::Allow) => {
-                            self.allowing.insert(step.policy.clone());
-                        }
-                        _ => {}
-                    }
-                    let decisive = explanation.steps.into_iter().filter(|step| step.action.is_some());
-                    self.deciding
-                        .extend(decisive.filter_map(|step| Some((step.policy, direction, step.rule?))));
+        own: (usize, Direction),
+        peer: &Representative,
+    ) {
+        for (protocol, first, _) in &peer.ports {
+            for client_port in &peer.client_ports {
+                let ports = (*protocol, *first, *client_port);
+                let real = evaluator.evaluate(own, peer.group, ports, &[]);
+                for explanation in real.into_iter().chain(evaluator.evaluate_packets(own, peer.group, ports))
+                {
+                    self.record_steps(explanation.steps);
                 }
             }
-            let is_pod_allowed = is_allowed && evaluator.is_pod(other);
-            is_reached |= is_pod_allowed;
-            let blocked_by = blocked_by.filter(|_| is_pod_allowed);
-            self.blocked_tunnels
-                .extend(tunnel_pod.zip(blocked_by).map(|(pod, step)| tunnel_port_blocked(pod, step.policy)));
         }
-        is_reached
+    }
+
+    fn record_steps(&mut self, steps: Vec<Step>) {
+        match steps.last() {
+            Some(step) if step.replies_denied => {
+                self.replies_denied.insert(step.policy.clone());
+            }
+            Some(step) if step.action == Some(Action::Allow) => {
+                self.allowing.insert(step.policy.clone());
+            }
+            _ => {}
+        }
+        let decisive = steps.into_iter().filter(|step| step.action.is_some());
+        self.deciding.extend(decisive.filter_map(|step| Some((step.policy, step.direction, step.rule?))));
     }
 
     fn findings(&self, policy: &Policy) -> Vec<Finding> {
@@ -219,7 +210,11 @@ impl Effects {
                     || self.repeats_default_dns(&policy.id, direction, expanded);
                 if let Some((code, message, selector)) = self.check_rule(rules, expanded, decides) {
                     let message = format!("{direction} rule {number} {message}");
-                    findings.push(Finding { policy: id(), rule: Some(number), code, message, selector });
+                    findings.push(Finding {
+                        rule: Some(number),
+                        selector,
+                        ..Finding::new(id(), code, message)
+                    });
                 }
             }
         }
@@ -279,15 +274,10 @@ impl Effects {
     }
 }
 
-/// Returns true if the pod is in Istio's ambient mode, where connections from other pods arrive in HBONE tunnels.
-fn receives_tunnels<K: Key>(engine: &Engine<K>, pod: &Endpoint) -> bool {
-    engine.mesh_role(pod).is_ambient && !has_proxy(&pod.labels)
-}
-
 pub(super) fn selects_no_endpoint(policy: &Policy) -> Finding {
     let message = format!("it has no effect: {}", matches_nothing(&policy.selector));
     let selector = Some(policy.selector.clone());
-    Finding { policy: policy.id.clone(), rule: None, code: MATCHES_NOTHING, message, selector }
+    Finding { selector, ..Finding::new(policy.id.clone(), MATCHES_NOTHING, message) }
 }
 
 pub(super) fn unmatched_rule(
@@ -298,11 +288,9 @@ pub(super) fn unmatched_rule(
 ) -> Finding {
     let message = format!("{direction} rule {number}: {}", matches_nothing(&selector));
     Finding {
-        policy: policy.id.clone(),
         rule: Some(number),
-        code: MATCHES_NOTHING,
-        message,
         selector: Some(selector),
+        ..Finding::new(policy.id.clone(), MATCHES_NOTHING, message)
     }
 }
 
@@ -314,54 +302,18 @@ fn incomplete<K: Key>(of: &Survey<'_, K>) -> Option<Finding> {
         "no policy was checked for rules without effect: the policies distinguish too many kinds of connections; \
          lint fewer files at a time, or put addresses into a network set",
     );
-    Some(Finding { policy, rule: None, code: "AnalysisIncomplete", message, selector: None })
+    Some(Finding::new(policy, "AnalysisIncomplete", message))
 }
 
 fn missing_tier(policy: PolicyId, tier: &str) -> Finding {
     let message = format!("its tier {tier} does not exist; correct spec.tier, or add the Tier");
-    Finding { policy, rule: None, code: "TierMissing", message, selector: None }
+    Finding::new(policy, "TierMissing", message)
 }
 
 fn replies_denied_finding(policy: PolicyId) -> Finding {
     let message = "the policy has doNotTrack and allows packets whose replies no rule allows; add rules for the \
      other direction, such as {action: Allow, protocol: TCP, source: {ports: [80]}} for a server";
-    Finding { policy, rule: None, code: "AnswersDenied", message: message.into(), selector: None }
-}
-
-fn tunnel_port_blocked(pod: &str, policy: PolicyId) -> Finding {
-    let message = format!(
-        "{pod} is in ambient mode and accepts TCP from other pods, but not on port {HBONE}, where their \
-         connections arrive; allow that port, too"
-    );
-    Finding { policy, rule: None, code: "HbonePortShut", message, selector: None }
-}
-
-/// Reports a policy that blocks the HBONE tunnels from a pod's waypoint proxy to the pod.
-fn waypoint_blocked<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family) -> Option<Finding> {
-    let gateway = engine.waypoint_of(pod)?;
-    let namespace = gateway.namespace.as_ref()?;
-    let in_family = |address: &&IpAddr| Family::of(**address) == family;
-    let server = *pod.addresses.iter().find(in_family)?;
-    let pods = engine.pods_in(namespace, &Selector::All).into_iter().map(|(_, pod)| pod);
-    let of_waypoint =
-        pods.filter(|pod| waypoint::gateway_of(&pod.labels, namespace).as_ref() == Some(&gateway));
-    let blocked_by =
-        of_waypoint.flat_map(|pod| pod.addresses.iter()).filter(in_family).find_map(|client| {
-            let (port, client_port) = (HBONE, DEFAULT_CLIENT_PORT);
-            let flow = Flow { client: *client, server, protocol: TCP, port, client_port };
-            let explanation = engine.explain_side(&flow, Direction::Ingress);
-            explanation.decisive.filter(|_| explanation.verdict == Verdict::Deny)
-        })?;
-    let advice = if engine.mesh_role(pod).does_waypoint_ask {
-        "allow that port from the waypoint's pods"
-    } else {
-        "make it ask the agent with a CUSTOM policy before you allow that port, or all its clients reach every port"
-    };
-    let message = format!(
-        "other pods connect to {} through the waypoint {gateway}, which is denied on port {HBONE}; {advice}",
-        pod.full_name()
-    );
-    Some(Finding { policy: blocked_by.policy, rule: None, code: "HbonePortShut", message, selector: None })
+    Finding::new(policy, "AnswersDenied", message.into())
 }
 
 /// Returns each selector of a rule as a peer condition of its own, without the rule's other conditions.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Party as PartyRef, RuleName, SourceLocation};
-use tartan_model::{Cidr, Direction, Family, Name, PolicyName, Verdict};
+use tartan_model::{Cidr, Direction, Family, Name, ObjectName, PolicyName, Verdict};
 use tartan_objects::calico::{
     CalicoNode, DEFAULT_INBOUND, DEFAULT_OUTBOUND, HostEndpointSpec, HostInterface,
 };
@@ -24,7 +24,8 @@ use crate::engine::DEFAULT_ALLOW;
 use crate::explain::{Explanation, Flow};
 use crate::form::{Endpoint, Kind, NamedPort, Policy, PolicyId};
 use crate::labels::{BACKENDS, NODES};
-use crate::request::{Certificate, NormalizedRequest, ProxyRequest};
+use crate::mesh::{Journey, waypoint};
+use crate::request::NormalizedRequest;
 use crate::rulebook::{Rulebook, has_http_rules, host_endpoint};
 use crate::selector_words::conjuncts;
 use crate::{PolicyWarning, Selector};
@@ -34,6 +35,8 @@ use crate::{PolicyWarning, Selector};
 const SYNTHETIC_BASES: (u32, u128) = (0xf000_0000, 0x0100 << 112);
 /// The suffix in the name of a workload's second replica.
 pub(super) const REPLICA: &str = "#2";
+/// The suffix in the name of an assumed pod of a waypoint.
+const WAYPOINT: &str = "#waypoint";
 /// API version of the Gateway kind. An Istio waypoint is declared as a Gateway.
 const GATEWAY_API_VERSION: &str = "gateway.networking.k8s.io/v1";
 
@@ -137,6 +140,9 @@ impl OfflineCluster {
         for (name, pod) in pods {
             let known = Some(pod.status.addresses.clone()).filter(|addresses| !addresses.is_empty());
             site.add_pod(name, pod, known.unwrap_or_else(|| synthetic_addresses(numbers.next(), base)));
+        }
+        for name in site.missing_waypoints() {
+            site.add_waypoint(&name, synthetic_addresses(numbers.next(), base));
         }
         for (name, own) in &mut nodes.addresses {
             if own.is_empty() {
@@ -429,6 +435,22 @@ impl OfflineCluster {
         self.parties.push(Party { name, addresses, node: None });
     }
 
+    /// Returns the waypoints that pods use, and whose own pods the manifests lack, because Istio creates those.
+    fn missing_waypoints(&self) -> BTreeSet<ObjectName> {
+        let (mut used, mut known) = (BTreeSet::new(), BTreeSet::new());
+        for (_, pod) in self.book.engine().pods() {
+            let role = self.book.engine().mesh_role(pod);
+            used.extend(role.waypoints.into_keys());
+            known.extend(role.gateway);
+        }
+        &used - &known
+    }
+
+    fn add_waypoint(&mut self, name: &ObjectName, addresses: Vec<IpAddr>) {
+        self.book.set_endpoint(&format!("{name}{WAYPOINT}"), Some(waypoint::assumed_pod(name, &addresses)));
+        self.parties.push(Party { name: format!("{name}{WAYPOINT}"), addresses, node: None });
+    }
+
     fn add_hosts(&mut self, objects: &[Object], nodes: &Nodes<'_>) {
         let mut written = BTreeSet::new();
         for object in objects {
@@ -532,11 +554,12 @@ fn explain(book: &Rulebook<String>, asked: &Explain, (client, server): (IpAddr, 
     if let PartyRef::Name(name) = &asked.destination {
         return book.explain_side(&flow, Direction::Egress, std::slice::from_ref(name));
     }
-    let Some(request) = &asked.http else { return book.explain(&flow) };
-    let engine = book.engine();
-    let by_istio = engine.endpoints_at(server).any(|(_, endpoint)| engine.has_istio_proxy(endpoint));
-    let call = ProxyRequest { http: Some(NormalizedRequest::from(request)), by_istio };
-    book.explain_request(&flow, &Certificate::None, &call)
+    Journey::new(
+        book.engine(),
+        book.addressing(asked, &flow),
+        asked.http.as_ref().map(NormalizedRequest::from),
+    )
+    .explain(&flow)
 }
 
 /// Returns the ranges of the IPPools for pods, and of the ClusterNetworks.

@@ -47,7 +47,7 @@ impl Finding {
     /// Converts the finding to its API form.
     pub fn row(&self, rule_name: RuleNames<'_>) -> LintRow {
         let rule = rule_name(&self.policy, self.rule);
-        LintRow { code: self.code.into(), rule, message: self.message.clone() }
+        LintRow { code: self.code.into(), rule, message: self.message.clone(), fixes: self.fixes.clone() }
     }
 }
 

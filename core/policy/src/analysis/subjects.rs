@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use crate::Rulebook;
 use crate::engine::Key;
+use crate::mesh::waypoint::is_waypoint_pod;
 
 /// Returns the addresses of the endpoints that a new, changed or deleted policy selects. Returns `None` if the rules of one of
 /// the host endpoints may change.
@@ -21,7 +22,9 @@ pub fn changed_subjects<K: Key>(
     let is_selected = |(slot, _)| {
         after.labels_of(slot).is_some_and(|labels| changed.iter().any(|it| labels.matches(&it.selector)))
     };
-    if !before.profiles().eq(after.profiles())
+    // In Istio's mesh, a connection also depends on the policies of waypoints.
+    if !changed.is_empty() && after.pods().any(|(_, pod)| is_waypoint_pod(&pod.labels))
+        || !before.profiles().eq(after.profiles())
         || hosts.iter().filter_map(|key| after.with_slot(key)).any(is_selected)
     {
         return None;

@@ -8,10 +8,10 @@ use tartan_model::{Cidr, Direction, Stage};
 
 use super::lint::{selectors, selects_no_endpoint, unmatched_rule};
 use super::{Finding, Survey};
-use crate::authorization::is_implied;
 use crate::engine::Key;
 use crate::form::{Action, PeerMatch, Policy, PolicyId, Rule};
 use crate::index::SelectorId;
+use crate::mesh::authorization::is_implied;
 use crate::selector_words::matches_nothing;
 use crate::{MatchCriteria, Selector};
 
@@ -175,13 +175,7 @@ pub(super) fn multicast_denials<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
             "egress rule {number} denies a multicast or broadcast address, but pods still receive such packets if \
              policies allow unicast to them; deny those pods instead"
         );
-        Some(Finding {
-            policy: policy.id.clone(),
-            rule: Some(number),
-            code: "GroupAddressDenied",
-            message,
-            selector: None,
-        })
+        Some(Finding { rule: Some(number), ..Finding::new(policy.id.clone(), "GroupAddressDenied", message) })
     };
     of.rulebook.enforced_policies().filter_map(finding).collect()
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_model::Cidr;
+use tartan_objects::istio::WAYPOINT_NAMESPACE;
 
 use super::{Changes, EndpointEntry, Engine, IdentityId, Key, PeerSetId, labels};
 use crate::form::{Endpoint, Policy, Ports};
@@ -23,6 +24,8 @@ impl<K: Key> Engine<K> {
         let slot = self.slots.find(key, &self.endpoints);
         let mut touched = BTreeSet::new();
         let same_ports = before.map(|old| &old.ports) == endpoint.as_ref().map(|new| &new.ports);
+        let is_sharing =
+            before.into_iter().chain(&endpoint).any(|it| it.labels.contains_key(WAYPOINT_NAMESPACE));
         let was_host = before.is_some_and(Endpoint::is_host);
         let set = endpoint.as_ref().filter(|new| new.is_host()).map(as_network_set);
         let addresses = before.into_iter().chain(&endpoint).flat_map(|endpoint| endpoint.addresses.iter());
@@ -59,6 +62,9 @@ impl<K: Key> Engine<K> {
         }
         if was_host || set.is_some() {
             changes.extend(self.set_network_set(&SetKey::Host(key.clone()), set));
+        }
+        if is_sharing {
+            self.follow_shared_namespaces(&mut changes);
         }
         if matches_own {
             self.update_identities(self.hosts.keys().copied().collect(), &mut changes);
@@ -175,6 +181,7 @@ impl<K: Key> Engine<K> {
             *number += 1;
             port_names_changed |= *number == 1;
         }
+        self.count_shared_waypoint(&endpoint, true);
         self.by_address.extend(endpoint.addresses.iter().map(|address| (*address, slot)));
         if let Some(namespace) = &endpoint.namespace {
             self.by_namespace.entry(namespace.clone()).or_default().insert(slot);
@@ -199,6 +206,7 @@ impl<K: Key> Engine<K> {
         let of_host = self.hosts.remove(&slot).unwrap_or_default();
         self.release_host_identities(of_host, changes);
         self.local.remove(&slot);
+        self.count_shared_waypoint(&entry.endpoint, false);
         let Endpoint { namespace, addresses, ports, .. } = entry.endpoint;
         if let Some(namespace) = namespace
             && let Some(slots) = self.by_namespace.get_mut(&namespace)

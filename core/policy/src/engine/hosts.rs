@@ -237,6 +237,7 @@ fn policy_of(id: PolicyId, rules: Vec<Rule>) -> Policy {
         id,
         tier: Tier::missing(""),
         stored_name: None,
+        targets: Vec::new(),
         order: Order::LAST,
         selector: Selector::Global,
         stages: BTreeSet::from([Stage::Local]),

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use tartan_model::Family;
 
 use super::{
-    Changes, Engine, Identity, IdentityCacheKey, IdentityId, Key, MeshRole, PeerSetId, PortClass,
-    SharedIdentity, with_optimistic_tiers,
+    Changes, Engine, Identity, IdentityCacheKey, IdentityId, Key, PeerSetId, PortClass, SharedIdentity,
 };
 use crate::definition::PeerSetDefinition;
 use crate::form::{Direction, Policy, Rule, Stage};
 use crate::identity::{self, Applies, IdentityContext, IdentityDefinition, OwnMatch};
 use crate::index::{SelectorId, Slot};
+use crate::mesh::guard::Guard;
 use crate::occupant::Occupant;
 use crate::stable_id;
 
@@ -74,7 +74,8 @@ impl<K: Key> Engine<K> {
             }
             None => {}
         }
-        let IdentityCacheKey { is_remote, is_proxied, .. } = cache_key;
+        let is_remote = cache_key.is_remote;
+        let is_proxied = direction == Direction::Ingress && cache_key.role.has_proxy;
         let ports = cache_key.ports.clone();
         let context =
             IdentityContext { direction, stage: Stage::Local, ports: &ports, is_remote, is_proxied };
@@ -88,7 +89,7 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns a pod's key in the identity cache, or `None` if no policy selects the pod.
-    pub(crate) fn identity_cache_key(&self, slot: Slot, direction: Direction) -> Option<IdentityCacheKey> {
+    fn identity_cache_key(&self, slot: Slot, direction: Direction) -> Option<IdentityCacheKey> {
         let selectors = self.index.matched_by(slot).filter(|id| self.policies_by_selector.get(*id).is_some());
         let selectors: Vec<SelectorId> = selectors.collect();
         if selectors.is_empty() {
@@ -96,16 +97,14 @@ impl<K: Key> Engine<K> {
         }
         let endpoint = &self.endpoints.get(slot)?.endpoint;
         let conditions = self.check_own_conditions(slot, direction, &selectors);
-        let role = match direction {
-            Direction::Ingress => self.mesh_role(endpoint),
-            Direction::Egress => MeshRole::default(),
-        };
+        let role = self.mesh_role(endpoint);
+        let is_client = role.is_istios() && direction == Direction::Egress;
         Some(IdentityCacheKey {
             direction,
             is_remote: !endpoint.local,
-            is_proxied: role.has_proxy,
-            waypoint: role.waypoint,
-            does_waypoint_ask: role.does_waypoint_ask,
+            namespace: endpoint.namespace.clone().filter(|_| role.is_istios() || role.accepts_tunnels),
+            client: is_client.then(|| (endpoint.account.clone(), endpoint.addresses.clone())),
+            role,
             selectors,
             ports: endpoint.ports.clone(),
             conditions,
@@ -119,13 +118,9 @@ impl<K: Key> Engine<K> {
         slot: Slot,
         context: IdentityContext<'_>,
     ) -> Option<(IdentityDefinition, String)> {
-        let IdentityContext { direction, is_proxied, .. } = context;
-        let mut policies = self.policies_of_pod(slot, direction);
+        let policies = self.policies_of_pod(slot, context.direction);
         if policies.is_empty() {
             return None;
-        }
-        if is_proxied {
-            policies = with_optimistic_tiers(&policies, direction);
         }
         let policies: Vec<&Policy> = policies.iter().map(|policy| &**policy).collect();
         let occupants = self.occupants_of(slot);
@@ -250,6 +245,7 @@ fn applies(occupants: &[Occupant<'_>], rule: &Rule) -> Applies {
 
 /// Describes an identity by naming its first few policies. The result is at most 100 bytes long.
 pub(super) fn describe_policies(policies: &[&Policy]) -> String {
+    let policies: Vec<&Policy> = policies.iter().copied().filter(|policy| !Guard::is_guard(policy)).collect();
     let names: Vec<String> =
         policies.iter().take(MAX_DESCRIBED_POLICIES).map(|policy| policy.id.to_string()).collect();
     let more = policies.len().saturating_sub(MAX_DESCRIBED_POLICIES);

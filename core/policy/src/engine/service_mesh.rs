@@ -1,139 +1,178 @@
-//! Service mesh support in the compiler: sidecar proxies that check requests, Istio waypoint proxies, and client
-//! certificates.
+//! Tracks the service mesh's settings in the compiler, and recompiles the pods that they affect.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tartan_model::{Name, ObjectName};
-use tartan_objects::istio::PROXY_LABEL;
+use tartan_objects::istio::WAYPOINT_NAMESPACE;
 
 use super::{Engine, Key, labels};
-use crate::form::{Action, Direction, Endpoint, Policy, Rule, Stage, Tier, TierDefault};
+use crate::Selector;
+use crate::form::{Direction, Endpoint, Policy, PolicyId};
 use crate::index::Slot;
+use crate::mesh::asking::AskingWaypoints;
+use crate::mesh::guard::Guard;
+use crate::mesh::optimistic::with_optimistic_tiers;
+use crate::mesh::pod_policies::PodPolicies;
+use crate::mesh::role::{Binding, BoundService, MeshRole};
+use crate::mesh::waypoint;
+use crate::ranges::AddressRanges;
 use crate::request::Certificate;
-use crate::waypoint::AskingWaypoints;
-use crate::{Selector, waypoint};
-
-/// The pod or namespace label that selects Istio's data plane mode, and its value for ambient mode (Istio, "Add
-/// workloads to an ambient mesh").
-const MODE: (&str, &str) = ("istio.io/dataplane-mode", "ambient");
-
-/// How a pod takes part in the service mesh.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct MeshRole {
-    /// A proxy in the pod checks incoming requests with the agent.
-    pub(crate) has_proxy: bool,
-    /// The pod is in Istio's ambient mode: a proxy on the node intercepts its connections and carries them in tunnels.
-    pub(crate) is_ambient: bool,
-    /// The waypoint proxy through which requests reach the pod.
-    pub(crate) waypoint: Option<ObjectName>,
-    /// That waypoint checks every request with the agent.
-    pub(crate) does_waypoint_ask: bool,
-    /// The waypoint that this pod implements, if it is a waypoint's pod.
-    pub(crate) gateway: Option<ObjectName>,
-}
-
-impl MeshRole {
-    /// Returns true if the pod's own proxy or a waypoint checks its incoming requests with the agent.
-    pub(crate) fn is_proxied(&self) -> bool {
-        self.has_proxy || self.does_waypoint_ask
-    }
-
-    /// Returns true if a proxy enforces a policy's conditions on requests.
-    pub(crate) fn has_proxy_for(&self, policy: &Policy) -> bool {
-        self.is_proxied() || self.waypoint.is_some() && policy.is_istios()
-    }
-}
 
 impl<K: Key> Engine<K> {
-    /// Enables or disables support for proxies, waypoints and certificates. Takes effect at the next
-    /// [`Engine::settle`].
+    /// Enables or disables support for proxies and certificates. Takes effect at the next [`Engine::settle`].
     pub(crate) fn set_service_mesh(&mut self, is_on: bool) {
-        if std::mem::replace(&mut self.has_service_mesh, is_on) != is_on {
-            let pods = self.endpoints.iter().filter(|(_, entry)| !entry.endpoint.is_host());
-            self.dirty.extend(pods.map(|(slot, _)| slot));
+        if std::mem::replace(&mut self.mesh.is_on, is_on) != is_on {
+            self.recompile_pods(|_| true);
         }
     }
 
     /// Sets the waypoints that ask the agent. Takes effect at the next [`Engine::settle`].
     pub(crate) fn set_asking_waypoints(&mut self, asking: AskingWaypoints) {
-        if self.asking_waypoints != asking {
-            self.asking_waypoints = asking;
-            let pods = self.endpoints.iter().filter(|(_, entry)| self.waypoint_of(&entry.endpoint).is_some());
-            let pods: Vec<Slot> = pods.map(|(slot, _)| slot).collect();
-            self.dirty.extend(pods);
+        if self.mesh.asking != asking {
+            self.mesh.asking = asking;
+            self.recompile_pods(|_| true);
         }
+    }
+
+    /// Sets the addresses that pods can have. Takes effect at the next [`Engine::settle`].
+    pub(crate) fn set_pools(&mut self, pools: AddressRanges) {
+        if self.mesh.pools == pools {
+            return;
+        }
+        self.mesh.pools = pools;
+        let is_in_mesh = |role: MeshRole| role.is_istios() || !role.waypoints.is_empty();
+        let slots = Vec::from_iter(
+            self.pods().filter(|(_, pod)| is_in_mesh(self.mesh_role(pod))).map(|(slot, _)| slot),
+        );
+        if !slots.is_empty() {
+            self.identity_cache.clear();
+            self.dirty.extend(slots);
+        }
+    }
+
+    pub(crate) fn pools(&self) -> &AddressRanges {
+        &self.mesh.pools
+    }
+
+    /// Sets the labels by which a Service chooses its waypoint. Takes effect at the next [`Engine::settle`].
+    pub(crate) fn set_bound_service(&mut self, name: &ObjectName, service: Option<BoundService>) {
+        let Some(namespace) = &name.namespace else { return };
+        if self.mesh.services.get(namespace).and_then(|all| all.get(&name.name)) == service.as_ref() {
+            return;
+        }
+        let all = self.mesh.services.entry(namespace.clone()).or_default();
+        match service {
+            Some(service) => all.insert(name.name.clone(), service),
+            None => all.remove(&name.name),
+        };
+        self.mesh.services.retain(|_, all| !all.is_empty());
+        self.recompile_pods(|pod| pod.namespace == name.namespace);
+        if self.update_shared_namespaces() {
+            self.recompile_clients();
+        }
+    }
+
+    /// Recompiles the pods with an egress identity, whose tunnels depend on all AuthorizationPolicies and waypoints. Takes
+    /// effect at the next [`Engine::settle`].
+    pub(crate) fn recompile_clients(&mut self) {
+        let has_segment = !self.segment.is_empty();
+        self.recompile_pods(|pod| pod.local || has_segment);
+    }
+
+    fn recompile_pods(&mut self, is_affected: impl Fn(&Endpoint) -> bool) {
+        self.identity_cache.clear();
+        let pods =
+            self.endpoints.iter().filter(|(_, it)| !it.endpoint.is_host() && is_affected(&it.endpoint));
+        self.dirty.extend(pods.map(|(slot, _)| slot));
+    }
+
+    /// Returns the namespaces whose waypoints may serve other namespaces.
+    pub(crate) fn shared_namespaces(&self) -> &BTreeSet<String> {
+        &self.shared_namespaces
+    }
+
+    /// Returns true if [`Engine::shared_namespaces`] has changed.
+    pub(super) fn update_shared_namespaces(&mut self) -> bool {
+        let mut shared = self.mesh.shared_by_services();
+        shared.extend(self.namespaces.values().filter_map(|labels| labels.get(WAYPOINT_NAMESPACE).cloned()));
+        shared.extend(self.shared_by_pods.keys().cloned());
+        std::mem::replace(&mut self.shared_namespaces, shared) != self.shared_namespaces
+    }
+
+    /// Counts a pod that is added or removed, if it names the namespace of its waypoint.
+    pub(super) fn count_shared_waypoint(&mut self, pod: &Endpoint, is_added: bool) {
+        let Some(namespace) = pod.labels.get(WAYPOINT_NAMESPACE) else { return };
+        let count = self.shared_by_pods.entry(namespace.as_str().to_owned()).or_default();
+        *count = if is_added { *count + 1 } else { count.saturating_sub(1) };
+        self.shared_by_pods.retain(|_, count| *count > 0);
     }
 
     /// Returns true if service mesh support is enabled.
     pub(crate) fn has_service_mesh(&self) -> bool {
-        self.has_service_mesh
+        self.mesh.is_on
     }
 
-    /// Returns how an endpoint takes part in the service mesh. Host endpoints never do.
+    /// Returns how an endpoint takes part in the service mesh.
     pub(crate) fn mesh_role(&self, endpoint: &Endpoint) -> MeshRole {
-        let Some(namespace) = &endpoint.namespace else { return MeshRole::default() };
-        let (own, of_namespace) = (&endpoint.labels, self.namespaces.get(namespace));
-        let (mode, ambient) = MODE;
-        let own_mode = own.get(mode).map(|value| value.as_str());
-        let is_ambient = own_mode.or_else(|| of_namespace?.get(mode).map(String::as_str)) == Some(ambient);
-        if !self.has_service_mesh {
-            return MeshRole { is_ambient, ..MeshRole::default() };
-        }
-        let waypoint = self.waypoint_of(endpoint);
-        MeshRole {
-            has_proxy: endpoint.has_proxy,
-            is_ambient,
-            does_waypoint_ask: waypoint.as_ref().is_some_and(|it| self.asking_waypoints.contains(it)),
-            waypoint,
-            gateway: waypoint::gateway_of(own, namespace),
-        }
+        self.mesh.role(endpoint, endpoint.namespace.as_ref().and_then(|name| self.namespaces.get(name)))
     }
 
-    /// Returns the waypoint named by the labels of a pod or its namespace, even if service mesh support is disabled.
+    pub(crate) fn role_at(&self, slot: Slot) -> MeshRole {
+        self.endpoints.get(slot).map(|entry| self.mesh_role(&entry.endpoint)).unwrap_or_default()
+    }
+
+    /// Returns the waypoint for connections to a pod's own address.
     pub(crate) fn waypoint_of(&self, pod: &Endpoint) -> Option<ObjectName> {
         let namespace = pod.namespace.as_ref()?;
         waypoint::used_by(&pod.labels, namespace, self.namespaces.get(namespace))
     }
 
-    /// Returns true if the proxy that checks a pod's incoming requests is an Istio proxy.
-    pub(crate) fn has_istio_proxy(&self, endpoint: &Endpoint) -> bool {
-        let proxy = endpoint.labels.get(PROXY_LABEL).map(|value| value.as_str());
-        proxy == Some("istio")
-            || waypoint::is_waypoint_pod(&endpoint.labels)
-            || self.mesh_role(endpoint).waypoint.is_some()
+    pub(crate) fn binding_of(&self, service: &ObjectName) -> Binding {
+        self.mesh.binding_of(service, service.namespace.as_ref().and_then(|name| self.namespaces.get(name)))
     }
 
-    /// Returns the policies that apply to a pod in a direction, in evaluation order.
-    ///
-    /// If the pod uses a waypoint, generated ingress policies are added. They exempt the waypoint's tunnels from Istio's
-    /// policies. When a rule matches on HTTP requests, they deny all other tunnels. They then also exempt the waypoint from
-    /// network policies, but only if it asks the agent.
+    pub(crate) fn waypoint_asks(&self, waypoint: &ObjectName) -> bool {
+        self.mesh.asks(waypoint)
+    }
+
+    /// Returns a selector for the pods of the waypoints that ask the agent, if there are any.
+    pub(crate) fn asking_waypoints(&self) -> Option<Selector> {
+        self.mesh.asking.pods().filter(|_| self.mesh.is_on)
+    }
+
+    pub(crate) fn policy(&self, id: &PolicyId) -> Option<&Policy> {
+        self.policies.get(id).map(Box::as_ref)
+    }
+
+    /// Returns all policies that the kernel enforces for a pod in a direction, in evaluation order.
     pub(crate) fn policies_of_pod(&self, slot: Slot, direction: Direction) -> Vec<Cow<'_, Policy>> {
-        let policies = self.policies_of(slot, direction, Stage::Local);
-        let mut all: Vec<Cow<'_, Policy>> = policies.into_iter().map(Cow::Borrowed).collect();
-        if direction == Direction::Egress || !self.has_service_mesh {
-            return all;
+        let own = PodPolicies::new(self, slot, direction);
+        let mut policies = own.for_kernel();
+        if own.has_proxy() {
+            policies = with_optimistic_tiers(&policies, direction);
         }
-        let role = self.endpoints.get(slot).map(|entry| self.mesh_role(&entry.endpoint)).unwrap_or_default();
-        let Some(gateway) = &role.waypoint else { return all };
-        let mut rules = all.iter().filter_map(|policy| policy.rules(direction)).flatten();
-        let has_http_rules = rules.any(|rule| rule.request.is_some());
-        let generated = |tier, action| Cow::Owned(waypoint::policy(gateway, tier, action));
-        if has_http_rules && role.does_waypoint_ask {
-            all.insert(0, generated(Tier::WAYPOINT, Action::Allow));
-            return all;
+        let Some((entry, first)) = self.endpoints.get(slot).zip(policies.first()) else { return policies };
+        let mut all = Vec::new();
+        for (number, guard) in
+            Guard::all(self, (slot, &entry.endpoint), direction, &own).into_iter().enumerate()
+        {
+            all.push(Cow::Owned(guard.into_policy(number, direction, first)));
         }
-        // Insert between Istio's ALLOW and DENY policies. A user's ALLOW policy must stay first in its tier,
-        // because explanations attribute the tier's default deny to the first policy.
-        let at = all.iter().take_while(|policy| policy.tier.name == Tier::ISTIO_ALLOW).count();
-        let mut tiers = Tier::ISTIO_TIERS.to_vec();
-        tiers.retain(|tier| all.iter().any(|policy| policy.tier.name == *tier));
-        drop(all.splice(at..at, tiers.into_iter().map(|tier| generated(tier, Action::Pass))));
-        if has_http_rules {
-            all.insert(0, generated(Tier::WAYPOINT, Action::Pass));
-        }
+        all.extend(policies);
         all
+    }
+
+    pub(crate) fn pods(&self) -> impl Iterator<Item = (Slot, &Endpoint)> {
+        self.endpoints
+            .iter()
+            .map(|(slot, entry)| (slot, &entry.endpoint))
+            .filter(|(_, endpoint)| !endpoint.is_host())
+    }
+
+    pub(crate) fn local_pods(&self) -> impl Iterator<Item = (Slot, &Endpoint)> {
+        self.local.iter().filter_map(|slot| Some((*slot, &self.endpoints.get(*slot)?.endpoint)))
     }
 
     /// Returns the pods that a policy selects.
@@ -180,47 +219,4 @@ impl<K: Key> Engine<K> {
         };
         Some(labels(&self.namespaces, &self.accounts, &client).matches(selector))
     }
-}
-
-/// Extends a list of policies so that it allows a connection if any request on that connection could be allowed.
-///
-/// For allow and deny rules that need a proxy, it is enough to assume the more permissive outcome. A `Pass` rule has
-/// none: if it matches, the next tier may allow, and if not, a later rule of its own tier may allow. Such a tier is
-/// therefore followed by a copy of itself that can allow but never denies.
-pub(crate) fn with_optimistic_tiers<'a>(
-    policies: &[Cow<'a, Policy>],
-    direction: Direction,
-) -> Vec<Cow<'a, Policy>> {
-    let is_conditional_pass = |rule: &&Rule| rule.action == Action::Pass && rule.needs_proxy();
-    let mut all = Vec::new();
-    for tier in policies.chunk_by(|one, next| one.tier == next.tier) {
-        all.extend_from_slice(tier);
-        let rules = tier.iter().filter_map(|policy| policy.rules(direction)).flatten();
-        if rules.skip_while(|rule| !is_conditional_pass(rule)).any(|rule| rule.action == Action::Allow) {
-            all.extend(tier.iter().map(|policy| Cow::Owned(without_denial(policy, direction))));
-        }
-    }
-    all
-}
-
-/// Returns the copy of a policy that [`with_optimistic_tiers`] inserts after the policy's tier. `Log` rules are
-/// dropped, as are `Pass` and `Deny` rules that need a proxy. The remaining `Deny` rules become `Pass`.
-fn without_denial(policy: &Policy, direction: Direction) -> Policy {
-    let again = |rule: &Rule| match rule.action {
-        Action::Log => None,
-        Action::Pass | Action::Deny if rule.needs_proxy() => None,
-        Action::Deny => Some(Rule { action: Action::Pass, ..rule.clone() }),
-        Action::Pass | Action::Allow => Some(rule.clone()),
-    };
-    let rules = Some(policy.rules(direction).unwrap_or_default().iter().filter_map(again).collect());
-    let (ingress, egress) = match direction {
-        Direction::Ingress => (rules, None),
-        Direction::Egress => (None, rules),
-    };
-    let tier = Tier {
-        name: format!("{} again", policy.tier.name),
-        default_action: TierDefault::Pass,
-        ..policy.tier.clone()
-    };
-    Policy { tier, ingress, egress, ..policy.clone() }
 }

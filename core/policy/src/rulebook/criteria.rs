@@ -8,15 +8,17 @@ use std::sync::Arc;
 use tartan_model::{Cidr, Family, Name};
 
 use super::Rulebook;
-use crate::engine::{Key, MeshRole};
+use crate::Selector;
+use crate::engine::Key;
 use crate::flow::DEFAULT_CLIENT_PORT;
 use crate::form::{Endpoint, NamedPort, PeerMatch, Policy, PortSet, Ports, Traffic};
 use crate::index::{Index, SelectorId};
 use crate::labels::{EndpointLabels, POOLS};
+use crate::mesh::ports::tunnels;
+use crate::mesh::role::MeshRole;
 use crate::occupant::Occupant;
 use crate::ports::{ECHO, ICMP, WITH_PORTS};
 use crate::ranges::{AddressRanges, Point, merge_ranges, split_at_boundaries};
-use crate::{Selector, waypoint};
 
 /// Preferred samples for an address that no rule mentions. They are reserved for documentation (RFC 5737, RFC 3849), so
 /// no real host should have them.
@@ -70,9 +72,8 @@ impl MatchCriteria {
                     all.add(remote);
                     nets.extend(remote.nets.iter().flatten().chain(&remote.not_nets));
                 }
-                // Such a rule implicitly opens the pod's HBONE tunnel port to its waypoint, and may close the port to
-                // other clients.
-                let tunnels = (rule.request.is_some() || policy.is_istios()).then(waypoint::tunnels);
+                // Such a rule may treat the port of Istio's tunnel unlike all others.
+                let tunnels = (rule.request.is_some() || policy.is_istios()).then(tunnels);
                 for traffic in rule.traffic.iter().flatten().chain(&tunnels) {
                     let ports = [&traffic.server, &traffic.client].into_iter().flat_map(ports_of);
                     all.port_names.extend(ports.filter_map(|ports| match ports {

@@ -10,9 +10,10 @@ use tartan_objects::label::Labels;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
 use crate::form::{Endpoint, Kind, NamedPort, PolicyId, Tier};
+use crate::mesh::authorization;
 use crate::network_sets::NetworkSet;
 use crate::ranges::AddressRanges;
-use crate::{authorization, calico, cluster_policy};
+use crate::{calico, cluster_policy};
 
 /// Converts a HostEndpoint spec to an [`Endpoint`]. Its addresses are the spec's `expectedIPs`, or the node's addresses
 /// if that list is empty. The endpoint is named after the node; callers replace that with the object's name.

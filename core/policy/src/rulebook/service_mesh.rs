@@ -1,23 +1,33 @@
 //! The rulebook's service mesh support: answers whether a client may send a given HTTP request to a server.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use tartan_api::explain::{Explain, Party};
+use tartan_api::workload::{stable_labels, workload_name};
 use tartan_model::{Cidr, ObjectName};
+use tartan_objects::istio::HBONE;
+use tartan_objects::label::texts;
 use tartan_objects::object::PolicyObject;
+use tartan_objects::policy::Protocol;
 
-use super::{CacheInvalidation, Rulebook};
-use crate::engine::{Changes, IdentityCacheKey, Key};
-use crate::explain::{Explanation, Flow};
-use crate::form::{Direction, Endpoint, Ports, TCP};
+use super::{CacheInvalidation, PolicyWarning, Rulebook};
+use crate::engine::{Changes, Key};
+use crate::explain::Flow;
+use crate::form::{Endpoint, PolicyId, Ports, TCP, Verdict};
 use crate::index::Slot;
+use crate::kubernetes::ports;
 use crate::labels::POOLS;
+use crate::mesh::asking::AskingWaypoints;
+use crate::mesh::hazards;
+use crate::mesh::role::Member;
+use crate::mesh::route::pod_at;
+use crate::mesh::{Addressing, Journey};
 use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
-use crate::request::{Certificate, ProxyRequest};
+use crate::request::Certificate;
 use crate::request_rules::RequestRules;
-use crate::waypoint::AskingWaypoints;
 
 /// Maximum number of policy-distinct kinds of backend that are evaluated for one Service.
 const MAX_BACKEND_CLASSES: usize = 64;
@@ -37,6 +47,7 @@ impl<K: Key> Rulebook<K> {
     /// not identified by their address, so a certificate may identify them instead.
     pub fn set_pools(&mut self, pools: &[Cidr], nodes: &[IpAddr]) -> Changes<K> {
         let nodes = AddressRanges::of(nodes.iter().copied().map(Cidr::host));
+        self.set_pools_of_tunnels(pools);
         let pools = AddressRanges::of(pools.iter().copied()).without(&nodes);
         if pools == self.pools {
             return Changes::none();
@@ -54,32 +65,116 @@ impl<K: Key> Rulebook<K> {
         self.engine.set_network_set(&SetKey::Pools, Some(set).filter(|set| !set.addresses.is_empty()))
     }
 
+    /// Sets the pod address pools only for the guards of Istio's tunnels, which do not need service mesh support. Takes effect
+    /// at the next [`Rulebook::settle`].
+    pub fn set_pools_of_tunnels(&mut self, pools: &[Cidr]) {
+        self.engine.set_pools(AddressRanges::of(pools.iter().copied()));
+    }
+
     /// Returns the rules that remain to be evaluated for each HTTP request on a connection. Only the server's ingress
     /// rules are included, because the kernel has already enforced the client's egress rules.
     pub fn request_rules(&self, flow: &Flow, certificate: &Certificate) -> RequestRules {
         self.engine.request_rules(flow, certificate)
     }
 
-    /// Returns the verdict for an HTTP request and the rules that led to it, using the policies of both ends.
-    pub fn explain_request(
-        &self,
-        flow: &Flow,
-        certificate: &Certificate,
-        call: &ProxyRequest,
-    ) -> Explanation {
-        self.engine.explain_request(flow, certificate, call)
+    /// Returns the rules for a request that a waypoint at this address forwards. The kernel has seen neither the server in the
+    /// client's packets, nor the client in the server's, so they include the policies of both ends.
+    pub fn waypoint_rules(&self, flow: &Flow, waypoint: IpAddr, certificate: &Certificate) -> RequestRules {
+        let of_client = Journey::new(&self.engine, Addressing::Packet, None).of_client(flow, waypoint);
+        match of_client.decisive.filter(|_| of_client.verdict == Verdict::Deny) {
+            Some(step) => RequestRules::denying(step),
+            None => self.engine.rules_for_proxy(flow, certificate, true),
+        }
+    }
+
+    /// Returns what a user's query means. A pod's name stands for the way in which clients usually reach its port.
+    pub fn addressing(&self, query: &Explain, flow: &Flow) -> Addressing {
+        match query.destination {
+            _ if flow.port == HBONE => Addressing::Packet,
+            Party::Pod(_) => self.usual_addressing(SocketAddr::new(flow.server, flow.port)),
+            Party::Address(_) | Party::Name(_) | Party::Node(_) => Addressing::Pod,
+        }
+    }
+
+    /// Returns a Service that serves a port of a pod, or else the pod's own address. If no Service of its namespace is known,
+    /// one is assumed.
+    fn usual_addressing(&self, server: SocketAddr) -> Addressing {
+        let Some((slot, pod)) = pod_at(&self.engine, server.ip()) else { return Addressing::Pod };
+        if pod.namespace.iter().flat_map(|namespace| self.services.within(namespace)).next().is_none() {
+            return Addressing::AnyService;
+        }
+        let served = self.served_ports(slot, pod).into_iter().find(|(target, _)| *target == server.port());
+        served.map_or(Addressing::Pod, |(_, addressing)| addressing)
+    }
+
+    /// Returns the TCP ports of a pod that Services lead to.
+    fn served_ports(&self, slot: Slot, pod: &Endpoint) -> Vec<(u16, Addressing)> {
+        let mut all = Vec::new();
+        for (name, spec) in pod.namespace.iter().flat_map(|namespace| self.services.within(namespace)) {
+            let both = self.services.selector(name).zip(self.engine.labels_of(slot));
+            if !both.is_some_and(|(selector, labels)| labels.matches(&selector)) {
+                continue;
+            }
+            for port in spec.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
+                let is_headless = spec.no_address.is_some();
+                let addressing =
+                    if is_headless { Addressing::Pod } else { Addressing::Service(name.clone(), port.port) };
+                all.extend(
+                    target_ports(pod, &ports(&port.target))
+                        .into_iter()
+                        .map(|target| (target, addressing.clone())),
+                );
+            }
+        }
+        all.sort_by_key(|(_, addressing)| *addressing == Addressing::Pod);
+        all
+    }
+
+    /// For a tunnel whose ports nothing checks, returns the server's ports that have a name or a Service.
+    pub fn ports_in_tunnel(&self, flow: &Flow) -> Option<BTreeSet<u16>> {
+        if (flow.protocol, flow.port) != (TCP, HBONE) {
+            return None;
+        }
+        let (slot, pod) = pod_at(&self.engine, flow.server)?;
+        let role = self.engine.mesh_role(pod);
+        let is_asking =
+            pod_at(&self.engine, flow.client).is_some_and(|(slot, _)| self.engine.role_at(slot).asks);
+        if !role.accepts_tunnels || role.member == Member::Waypoint || role.has_proxy || is_asking {
+            return None;
+        }
+        let named = pod.ports.iter().filter(|port| port.protocol == TCP).map(|port| port.port);
+        Some(self.served_ports(slot, pod).into_iter().map(|(port, _)| port).chain(named).collect())
     }
 
     /// Returns backend addresses and target ports for a Service's TCP address. Backends that the policies treat alike
     /// are represented by a single entry. Returns None if there is no such Service, if it has no backends, or if more
     /// than 64 entries would be needed.
     pub fn service_backends(&self, service: SocketAddr) -> Option<Vec<SocketAddr>> {
+        let criteria = self.criteria();
+        let servers = self.backends_by(service, |address, _| criteria.address_signature(self, address))?;
+        Some(servers).filter(|servers| (1..=MAX_BACKEND_CLASSES).contains(&servers.len()))
+    }
+
+    /// Returns one backend of each workload behind a Service's TCP address.
+    pub fn service_workloads(&self, service: SocketAddr) -> Vec<SocketAddr> {
+        let workload = |_, pod: Option<&Endpoint>| {
+            let labels = texts(&pod?.labels);
+            Some((workload_name(pod?.name.as_str(), &labels), stable_labels(&labels)))
+        };
+        self.backends_by(service, workload).unwrap_or_default()
+    }
+
+    /// Returns one backend for each target port and class.
+    fn backends_by<C: Ord>(
+        &self,
+        service: SocketAddr,
+        class: impl Fn(IpAddr, Option<&Endpoint>) -> C,
+    ) -> Option<Vec<SocketAddr>> {
         let (name, target) = self.services.find_by_address(service)?;
-        let mut servers: BTreeMap<(Option<IdentityCacheKey>, u16), SocketAddr> = BTreeMap::new();
-        let mut add = |pod: Option<Slot>, address: IpAddr, port: u16| {
-            let likeness = pod.and_then(|slot| self.engine.identity_cache_key(slot, Direction::Ingress));
+        let mut servers: BTreeMap<(C, u16), SocketAddr> = BTreeMap::new();
+        let mut add = |pod: Option<&Endpoint>, address: IpAddr, port: u16| {
             if address.is_ipv4() == service.is_ipv4() {
-                servers.entry((likeness, port)).or_insert(SocketAddr::new(address, port));
+                servers.entry((class(address, pod), port)).or_insert(SocketAddr::new(address, port));
             }
         };
         match self.services.backends(name) {
@@ -94,8 +189,8 @@ impl<K: Key> Rulebook<K> {
                     match pods.as_slice() {
                         [] => add(None, backend.address, port),
                         pods => {
-                            for (slot, _) in pods.iter().filter(|(_, pod)| is_target(pod)) {
-                                add(Some(*slot), backend.address, port);
+                            for (_, pod) in pods.iter().filter(|(_, pod)| is_target(pod)) {
+                                add(Some(pod), backend.address, port);
                             }
                         }
                     }
@@ -103,25 +198,40 @@ impl<K: Key> Rulebook<K> {
             }
             None => {
                 let selector = self.services.selector(name)?;
-                for (slot, pod) in self.engine.pods_in(name.namespace.as_ref()?, &selector) {
+                for (_, pod) in self.engine.pods_in(name.namespace.as_ref()?, &selector) {
                     for port in target_ports(pod, &target) {
-                        pod.addresses.iter().for_each(|address| add(Some(slot), *address, port));
+                        pod.addresses.iter().for_each(|address| add(Some(pod), *address, port));
                     }
                 }
             }
         }
-        let servers: Vec<SocketAddr> = servers.into_values().collect();
-        Some(servers).filter(|servers| (1..=MAX_BACKEND_CLASSES).contains(&servers.len()))
+        Some(servers.into_values().collect())
     }
 
-    /// Returns the waypoint proxy through which a pod receives requests.
-    pub fn waypoint(&self, key: &K) -> Option<ObjectName> {
-        self.engine.mesh_role(self.engine.endpoint(key)?).waypoint
+    /// Returns the waypoints through which a pod may receive requests.
+    pub fn waypoints(&self, key: &K) -> Vec<ObjectName> {
+        let role = self.engine.endpoint(key).map(|pod| self.engine.mesh_role(pod));
+        role.unwrap_or_default().waypoints.into_keys().collect()
+    }
+
+    /// Returns true if a network policy restricts the ingress of a pod that uses this waypoint.
+    pub fn protects_users_of(&self, waypoint: &ObjectName) -> bool {
+        let policies =
+            self.enforced_policies().filter(|policy| !policy.is_istios() && policy.ingress.is_some());
+        let mut pods = policies.flat_map(|policy| self.engine.pods_of(policy));
+        pods.any(|pod| self.engine.mesh_role(pod).waypoints.contains_key(waypoint))
     }
 
     /// Returns true if a pod's own proxy or its waypoint checks incoming requests with the agent.
     pub fn is_proxied(&self, key: &K) -> bool {
         self.engine.endpoint(key).is_some_and(|pod| self.engine.mesh_role(pod).is_proxied())
+    }
+
+    /// Returns the warnings about policies that a mesh keeps from working as written for the pods of this node.
+    pub(super) fn mesh_hazards(&self) -> impl Iterator<Item = PolicyWarning> {
+        let all = self.engine.local_pods().flat_map(|pod| hazards::of_pod(&self.engine, pod));
+        let distinct: BTreeSet<(PolicyId, &str)> = all.collect();
+        distinct.into_iter().map(|(object, reason)| PolicyWarning::Hazard { object, reason: reason.into() })
     }
 
     pub(super) fn asking_waypoints(&self) -> AskingWaypoints {

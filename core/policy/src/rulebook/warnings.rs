@@ -66,7 +66,8 @@ impl<K: Key> Rulebook<K> {
         let istio_only = self.enforced_policies().filter_map(|policy| {
             let rules = count_request_rules(policy, |call| call.is_left_to_istio);
             let has_other_proxy = |pod: &&Endpoint| {
-                pod.local && self.engine.mesh_role(pod).is_proxied() && !self.engine.has_istio_proxy(pod)
+                let role = self.engine.mesh_role(pod);
+                pod.local && role.has_proxy && !role.is_istios()
             };
             let is_closed = rules > 0 && self.engine.pods_of(policy).iter().any(has_other_proxy);
             is_closed.then(|| PolicyWarning::FailsClosed { policy: policy.id.clone(), rules })
@@ -112,6 +113,7 @@ impl<K: Key> Rulebook<K> {
             .chain(closed)
             .chain(hazards)
             .chain(on_hosts)
+            .chain(self.mesh_hazards())
             .chain(no_profile)
             .collect()
     }

@@ -411,7 +411,9 @@ fn http_rules_need_a_proxy() {
     let policy = "apiVersion: projectcalico.org/v3
 kind: NetworkPolicy
 metadata: {name: api, namespace: shop}
-spec: {selector: app == 'web', ingress: [{action: Allow, http: {methods: [GET], paths: [{prefix: /api}]}}]}
+spec:
+  selector: app == 'web'
+  ingress: [{action: Allow, protocol: TCP, destination: {ports: [8080]}, http: {methods: [GET], paths: [{prefix: /api}]}}]
 ";
     let network = |service_mesh: bool| {
         let spec = format!("{{policy: true, serviceMesh: {service_mesh}}}");
@@ -485,7 +487,8 @@ spec: {{podSelector: {{matchLabels: {{app: web}}}}, ingress: [{{ports: [{ports}]
         found.iter().map(|finding| finding.code).collect::<Vec<_>>()
     };
     assert_eq!(codes("{port: 8080}"), ["HbonePortShut"]);
-    assert!(codes("{port: 8080}, {port: 15008}").is_empty());
+    assert_eq!(codes("{port: 8080}, {port: 15008}"), ["TunnelOpensPorts"]);
+    assert!(codes("{port: 15008}").is_empty());
 }
 
 #[test]
@@ -539,11 +542,12 @@ spec: {{podSelector: {{matchLabels: {{app: web}}}}, ingress: [{rule}]}}
     };
     let gateway = "gateway.networking.k8s.io/gateway-name: gate";
     for service_mesh in [false, true] {
-        for rule in ["{ports: [{port: 8080}]}", &from("app: db", 15008)] {
+        for rule in
+            ["{ports: [{port: 8080}]}", &format!("{}, {}", from("app: db", 8080), from("app: db", 15008))]
+        {
             assert_eq!(codes(service_mesh, rule), ["HbonePortShut"], "{service_mesh}: {rule}");
         }
-        for rule in ["{ports: [{port: 8080}, {port: 15008}]}", &from(gateway, 15008)] {
-            assert_eq!(codes(service_mesh, rule), [""; 0], "{service_mesh}: {rule}");
-        }
+        assert_eq!(codes(service_mesh, "{ports: [{port: 8080}, {port: 15008}]}"), ["TunnelOpensPorts"]);
+        assert_eq!(codes(service_mesh, &from(gateway, 15008)), [""; 0], "{service_mesh}");
     }
 }

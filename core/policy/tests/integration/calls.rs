@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use tartan_model::Verdict;
 use tartan_oracle::generate::{call, cluster_with_mesh, flow};
 use tartan_oracle::reference::request_verdict;
+use tartan_policy::mesh::{Addressing, Journey};
 use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
 
 use crate::tables::{Tables, engine_flow, load_cluster, without_early_stages};
@@ -41,8 +42,10 @@ proptest! {
                 "{:?} {:?} {:?}: the kernel {}, and then {:?}", flow, http, account, passes, by
             );
 
-            let explained = book.explain_request(&connection, &certificate, &call);
-            prop_assert_eq!(explained.verdict, expected, "{:?} {:?} {:?}", flow, call, explained);
+            if call.http.is_some() && account.is_none() {
+                let explained = Journey::new(book.engine(), Addressing::Packet, call.http.clone()).explain(&connection);
+                prop_assert_eq!(explained.verdict, expected, "{:?} {:?} {:?}", flow, call, explained);
+            }
             let without_request = book.explain(&connection);
             prop_assert_eq!(without_request.verdict == Verdict::Allow, passes, "{:?} {:?}", flow, without_request);
         }

@@ -78,7 +78,8 @@ fn without_proxies(mut cluster: Cluster) -> Cluster {
 #[test]
 fn calico_rule_matches_methods_and_paths() {
     let http = json!({"methods": ["GET"], "paths": [{"exact": "/projects/calico"}, {"prefix": "/users"}]});
-    let spec = json!({"selector": "app == 'web'", "ingress": [{"action": "Allow", "http": http}]});
+    let rule = json!({"action": "Allow", "protocol": "TCP", "destination": {"ports": [80]}, "http": http});
+    let spec = json!({"selector": "app == 'web'", "ingress": [rule]});
     let cluster = shop(vec![calico_policy(&spec)]);
     let allowed = [
         "GET /projects/calico",
@@ -129,8 +130,8 @@ fn istio_and_network_policies_must_both_allow() {
         {"source": {"namespaces": ["test"]}},
     ]);
     let operations = json!([
-        {"operation": {"methods": ["GET"], "paths": ["/info*"]}},
-        {"operation": {"methods": ["POST"], "paths": ["/data"]}},
+        {"operation": {"methods": ["GET"], "paths": ["/info*"], "ports": ["80"]}},
+        {"operation": {"methods": ["POST"], "paths": ["/data"], "ports": ["80"]}},
     ]);
     let allow = istio_policy("shop", "a", &json!({"rules": [{"from": sources, "to": operations}]}));
     let cluster = shop(vec![allow.clone()]);
@@ -178,11 +179,15 @@ fn deny_rule_matches_any_interpretation_of_a_request() {
 #[test]
 fn certificates_identify_only_nodes_and_external_clients() {
     let accounts = json!({"names": ["frontend"]});
-    let rule = json!({"action": "Allow", "source": {"serviceAccounts": accounts}});
+    let rule = json!({"action": "Allow", "protocol": "TCP", "source": {"serviceAccounts": accounts}, "destination": {"ports": [80]}});
     let source = json!([{"source": {"serviceAccounts": ["frontend"]}}]);
     let policies = [
         calico_policy(&json!({"ingress": [rule]})),
-        istio_policy("shop", "p", &json!({"rules": [{"from": source}]})),
+        istio_policy(
+            "shop",
+            "p",
+            &json!({"rules": [{"from": source, "to": [{"operation": {"ports": ["80"]}}]}]}),
+        ),
     ];
     for policy in policies {
         let cluster = shop(vec![policy]);

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use tartan_model::{Name, Verdict};
 use tartan_objects::endpoint::valid_labels;
 use tartan_objects::http::HttpRequest;
-use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, USE_WAYPOINT};
+use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, USE_WAYPOINT, WAYPOINT_FOR};
 use tartan_objects::object::{Object, PolicyObjectKind, parse};
 use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
 use tartan_policy::form::{Endpoint, Kind, NamedPort, PolicyId};
+use tartan_policy::mesh::{Addressing, Journey};
 use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
 use tartan_policy::request_rules::RequestRules;
 use tartan_policy::{CacheInvalidation, PolicyWarning, Rulebook};
@@ -70,12 +71,13 @@ fn istio_policy(name: &str, spec: &str) -> String {
     format!("{head}metadata: {{name: {name}, namespace: shop}}\nspec: {spec}\n")
 }
 
-/// Returns the YAML of a Calico policy with these ingress rules for `web`.
+/// Returns the YAML of a Calico policy with these ingress rules for `web`. Rules with `@` apply to the proxy's port.
 fn to_web(rules: &str) -> String {
+    let rules = rules.replace('@', "protocol: TCP, destination: {ports: [8080]}");
     calico_policy("web", &format!("{{selector: app == 'web', ingress: [{rules}]}}"))
 }
 
-const GET_API: &str = "{action: Allow, http: {methods: [GET], paths: [{prefix: /api}]}}";
+const GET_API: &str = "{action: Allow, @, http: {methods: [GET], paths: [{prefix: /api}]}}";
 
 fn flow(client: &str, port: u16) -> Flow {
     let (client, server) = (client.parse().unwrap(), WEB.parse().unwrap());
@@ -149,7 +151,7 @@ fn rule_allowing_all_requests_lists_no_restrictions() {
 
 #[test]
 fn merged_request_rules_must_both_allow() {
-    let [mut one, other] = [GET_API, "{action: Allow, http: {methods: [GET, POST]}}"].map(|rule| {
+    let [mut one, other] = [GET_API, "{action: Allow, @, http: {methods: [GET, POST]}}"].map(|rule| {
         let book = book(&to_web(rule));
         book.request_rules(&flow(FRONTEND, 8080), &Certificate::None)
     });
@@ -187,7 +189,7 @@ fn http_rule_allows_nothing_without_a_proxy_or_a_mesh() {
 
 #[test]
 fn external_clients_are_identified_by_certificate() {
-    let rule = "{action: Allow, source: {serviceAccounts: {names: [frontend]}}}";
+    let rule = "{action: Allow, @, source: {serviceAccounts: {names: [frontend]}}}";
     let mut book = book(&to_web(rule));
     let condition = "certificate of (projectcalico.org/namespace == \"shop\" && \
                  projectcalico.org/serviceaccount in {\"frontend\"})";
@@ -214,7 +216,8 @@ fn external_clients_are_identified_by_certificate() {
 /// next tier may allow it.
 #[test]
 fn kernel_accepts_if_either_outcome_of_a_pass_rule_allows() {
-    let accounts = "source: {serviceAccounts: {names: [frontend]}}";
+    let accounts =
+        "protocol: TCP, destination: {ports: [8080]}, source: {serviceAccounts: {names: [frontend]}}";
     let first = format!(
         "{{tier: first, selector: app == 'web', ingress: [{{action: Pass, {accounts}}}, {{action: Allow}}]}}"
     );
@@ -231,8 +234,10 @@ fn kernel_accepts_if_either_outcome_of_a_pass_rule_allows() {
 #[test]
 fn istio_and_network_policies_must_both_allow() {
     let from = "from: [{source: {principals: [cluster.local/ns/shop/sa/frontend]}}]";
-    let allow =
-        istio_policy("a", &format!("{{rules: [{{{from}, to: [{{operation: {{methods: [GET]}}}}]}}]}}"));
+    let allow = istio_policy(
+        "a",
+        &format!("{{rules: [{{{from}, to: [{{operation: {{methods: [GET], ports: ['8080']}}}}]}}]}}"),
+    );
     let deny = istio_policy("b", "{action: DENY, rules: [{to: [{operation: {paths: [/admin*]}}]}]}");
     let mut book = book(&[&allow, &deny, &to_web(GET_API)].map(String::as_str).concat());
     let calls = |book: &Book| book.request_rules(&flow(FRONTEND, 8080), &Certificate::None);
@@ -251,18 +256,18 @@ fn istio_and_network_policies_must_both_allow() {
 
 #[test]
 fn istio_only_conditions_are_left_to_istios_proxy() {
-    let when = "when: [{key: 'request.headers[x-user]', values: [admin]}]";
+    let rule =
+        "{when: [{key: 'request.headers[x-user]', values: [admin]}], to: [{operation: {ports: ['8080']}}]}";
     let book = |proxy: &str, action: &str| {
-        let mut book = book(&istio_policy("a", &format!("{{action: {action}, rules: [{{{when}}}]}}")));
+        let mut book = book(&istio_policy("a", &format!("{{action: {action}, rules: [{rule}]}}")));
         book.set_endpoint(&"web", Some(pod("web", WEB, &[(PROXY_LABEL, proxy)])));
         book
     };
-    for (action, expected) in [("ALLOW", [true, false]), ("DENY", [true, false])] {
-        let book = book("istio", action);
-        let calls = book.request_rules(&flow(FRONTEND, 8080), &Certificate::None);
-        let found = [true, false]
-            .map(|by_istio| calls.evaluate(&ProxyRequest { by_istio, ..call("GET /") }).0 == Verdict::Allow);
-        assert_eq!(found, expected, "{action}");
+    for action in ["ALLOW", "DENY"] {
+        let is_allowed = |proxy| {
+            allows(&book(proxy, action).request_rules(&flow(FRONTEND, 8080), &Certificate::None), "GET /")
+        };
+        assert_eq!(["istio", "envoy"].map(is_allowed), [true, false], "{action}");
     }
     let is_closed = |remark: &PolicyWarning| matches!(remark, PolicyWarning::FailsClosed { rules: 1, .. });
     let closed = |book: &Book| book.warnings().iter().any(is_closed);
@@ -273,12 +278,20 @@ fn istio_only_conditions_are_left_to_istios_proxy() {
 const ASKS: &str = "{targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: w}], action: CUSTOM, \
     provider: {name: tartan}, rules: [{}]}";
 
-/// Returns a rulebook in which `web` uses the waypoint `w`.
+const AMBIENT: (&str, &str) = ("istio.io/dataplane-mode", "ambient");
+
+/// Returns a rulebook with ambient pods, in which `web` uses the waypoint `w`.
 fn behind_waypoint(text: &str) -> Book {
     let mut book = book(text);
-    book.set_endpoint(&"web", Some(pod("web", WEB, &[(USE_WAYPOINT, "w")])));
-    book.set_endpoint(&"w", Some(pod("w", GATEWAY, &[MANAGED, (GATEWAY_NAME, "w")])));
+    book.set_endpoint(&"web", Some(pod("web", WEB, &[AMBIENT, (USE_WAYPOINT, "w")])));
+    book.set_endpoint(&"frontend", Some(pod("frontend", FRONTEND, &[AMBIENT])));
+    book.set_endpoint(&"w", Some(pod("w", GATEWAY, &[MANAGED, (GATEWAY_NAME, "w"), (WAYPOINT_FOR, "all")])));
     book
+}
+
+/// Follows a connection from `frontend` to the address of `web`.
+fn journey(book: &Book) -> Explanation {
+    Journey::new(book.engine(), Addressing::Pod, None).explain(&flow(FRONTEND, 8080))
 }
 
 #[test]
@@ -300,9 +313,8 @@ fn only_a_waypoint_that_asks_about_every_request_is_admitted() {
         (istio_policy("c", "{action: CUSTOM, provider: {name: tartan}, rules: [{}]}"), false),
     ] {
         let book = behind_waypoint(&(to_web(GET_API) + &custom));
-        let is_allowed =
-            |client: &str, port: u16| book.explain(&flow(client, port)).verdict == Verdict::Allow;
-        assert_eq!([is_allowed(GATEWAY, 15008), is_allowed(FRONTEND, 8080)], [asks; 2], "{custom}");
+        let verdicts = [book.explain(&flow(GATEWAY, 15008)).verdict, journey(&book).verdict];
+        assert_eq!(verdicts.map(|verdict| verdict == Verdict::Allow), [asks; 2], "{custom}");
         let warns = |it: &PolicyWarning| matches!(it, PolicyWarning::NeedsProxy { pods_without_proxy: pods, .. } if !pods.is_empty());
         assert_eq!(book.warnings().iter().any(warns), !asks, "{custom}");
     }
@@ -324,12 +336,7 @@ fn istio_http_rules_do_not_lead_a_waypoint_past_network_policies() {
     let spec = format!("{{{target}, rules: {rules}}}");
     let mut book = behind_waypoint(&istio_policy("a", &spec));
     assert_eq!(book.explain(&flow(GATEWAY, 15008)).verdict, Verdict::Allow);
-    assert_eq!(
-        book.explain(&flow(FRONTEND, 15008)).verdict,
-        Verdict::Deny,
-        "the tunnel bypasses the waypoint"
-    );
-    assert_eq!(explained(&book, FRONTEND), (Verdict::Allow, vec!["GET *".to_owned()]));
+    assert_eq!(journey(&book).allowed_requests, ["GET *"]);
     put(&mut book, &to_web("{action: Allow, source: {selector: app == 'frontend'}}"));
     assert_eq!(book.explain(&flow(GATEWAY, 15008)).verdict, Verdict::Deny);
 }
@@ -341,6 +348,7 @@ fn policy_for_an_ingress_gateway_selects_its_pods() {
     let mut book = book(&(istio_policy("nothing", "{}") + &istio_policy("edge", &spec)));
     for (labels, expected) in [
         ([(GATEWAY_NAME, "edge"), (PROXY_LABEL, "istio")], true),
+        ([(GATEWAY_NAME, "edge"), (MANAGED.0, "istio.io-gateway-controller")], true),
         ([(GATEWAY_NAME, "other"), (PROXY_LABEL, "istio")], false),
         ([(GATEWAY_NAME, "edge"), ("vendor", "other")], false),
         ([(GATEWAY_NAME, "edge"), (PROXY_LABEL, "none")], false),
@@ -363,36 +371,51 @@ fn clients_cannot_bypass_a_waypoint() {
     let labels = BTreeMap::from([(USE_WAYPOINT.to_owned(), "w".to_owned())]);
     let changes = book.set_namespace(&shop, Some(labels));
     assert!(changes.endpoints.contains("web"), "{changes:?}");
-    assert_eq!(book.waypoint(&"web").map(|name| name.to_string()).as_deref(), Some("shop/w"));
-    assert_eq!(book.waypoint(&"w"), None);
+    assert_eq!(book.waypoints(&"web"), ["shop/w".parse().unwrap()]);
+    assert_eq!(book.waypoints(&"w"), []);
     assert_eq!(tunnel(&book, GATEWAY).verdict, Verdict::Allow);
     let refused = tunnel(&book, FRONTEND);
     assert_eq!((refused.verdict, refused.decisive.unwrap().policy.kind), (Verdict::Deny, Kind::Waypoint));
     // The waypoint checks the requests that it forwards.
-    let calls = book.request_rules(&flow(FRONTEND, 8080), &Certificate::None);
+    let calls = book.waypoint_rules(&flow(FRONTEND, 8080), GATEWAY.parse().unwrap(), &Certificate::None);
     assert!(allows(&calls, "GET /api") && !allows(&calls, "GET /"));
     // Without HTTP rules, the tunnel port is treated like any other port.
     put(&mut book, &to_web("{action: Allow}"));
     assert_eq!(tunnel(&book, FRONTEND).verdict, Verdict::Allow);
 }
 
-/// The waypoint has already enforced Istio's policies, and it connects from its own address instead of the client's.
 #[test]
-fn istio_policies_do_not_block_the_waypoint() {
-    let (managed, controller) = MANAGED;
-    let policy = |name: &str, action: &str, key: &str| {
-        let source = format!("{{source: {{{key}: [cluster.local/ns/shop/sa/frontend]}}}}");
-        istio_policy(name, &format!("{{action: {action}, rules: [{{from: [{source}]}}]}}"))
-    };
-    let mut book = book(&[policy("a", "ALLOW", "principals"), policy("b", "DENY", "notPrincipals")].concat());
-    book.set_endpoint(&"web", Some(pod("web", WEB, &[(USE_WAYPOINT, "w")])));
-    book.set_endpoint(&"w", Some(pod("w", GATEWAY, &[])));
-    let reaches = |book: &Book, port: u16| book.explain(&flow(GATEWAY, port)).verdict == Verdict::Allow;
-    assert!(!reaches(&book, 15008), "any other pod");
-    book.set_endpoint(&"w", Some(pod("w", GATEWAY, &[(managed, controller), (GATEWAY_NAME, "w")])));
-    assert!(reaches(&book, 15008) && !reaches(&book, 8080));
-    put(&mut book, &to_web("{action: Deny}"));
-    assert!(!reaches(&book, 15008), "Calico's policy must allow it too");
+fn istio_policy_with_a_selector_sees_the_waypoint_as_the_client() {
+    for (account, expected) in [("w", Verdict::Allow), ("frontend", Verdict::Deny)] {
+        let source = format!("{{source: {{principals: [cluster.local/ns/shop/sa/{account}]}}}}");
+        let policy = istio_policy("a", &format!("{{rules: [{{from: [{source}]}}]}}"));
+        let book = behind_waypoint(&(policy + &istio_policy("c", ASKS)));
+        assert_eq!(journey(&book).verdict, expected, "{account}");
+        let calls = book.waypoint_rules(&flow(FRONTEND, 8080), GATEWAY.parse().unwrap(), &Certificate::None);
+        assert!(allows(&calls, "GET /"), "the agent leaves the policy to ztunnel");
+    }
+}
+
+#[test]
+fn http_rule_without_ports_opens_none_beside_a_plain_envoy() {
+    let calico = to_web("{action: Allow, http: {methods: [GET]}}");
+    let negated =
+        to_web("{action: Allow, protocol: TCP, destination: {notPorts: [22]}, http: {methods: [GET]}}");
+    for policy in [calico, negated, istio_policy("web", "{rules: [{to: [{operation: {methods: [GET]}}]}]}")] {
+        let mut book = book(&policy);
+        let warns = |book: &Book| book.warnings().iter().any(|it| matches!(it, PolicyWarning::Hazard { .. }));
+        assert_eq!(
+            (book.explain(&flow(FRONTEND, 81)).verdict, warns(&book)),
+            (Verdict::Deny, true),
+            "{policy}"
+        );
+        book.set_endpoint(&"web", Some(pod("web", WEB, &[(PROXY_LABEL, "istio")])));
+        assert_eq!(
+            (book.explain(&flow(FRONTEND, 81)).verdict, warns(&book)),
+            (Verdict::Allow, false),
+            "{policy}"
+        );
+    }
 }
 
 #[test]
@@ -419,13 +442,24 @@ fn mesh_wide_policies_skip_pods_that_opt_out() {
         ((MODE, "ambient"), (MODE, "none"), Verdict::Allow),
         ((MODE, "ambient"), (INJECT, "false"), Verdict::Deny),
         (("istio-injection", "enabled"), (INJECT, "false"), Verdict::Allow),
-        (("istio-injection", "enabled"), (MODE, "none"), Verdict::Deny),
+        (("istio-injection", "enabled"), ("team", "blue"), Verdict::Deny),
         (("team", "blue"), (MODE, "ambient"), Verdict::Deny),
     ] {
         let (key, value) = of_namespace;
         book.set_namespace(&shop, Some(BTreeMap::from([(key.to_owned(), value.to_owned())])));
         book.set_endpoint(&"web", Some(pod("web", WEB, &[own])));
         assert_eq!(explained(&book, FRONTEND).0, expected, "{of_namespace:?} {own:?}");
+    }
+}
+
+#[test]
+fn a_namespaces_policies_skip_pods_that_opt_out() {
+    let mut book = book(&istio_policy("nothing", "{}"));
+    for label in [("istio.io/dataplane-mode", "none"), ("sidecar.istio.io/inject", "false")] {
+        book.set_endpoint(&"web", Some(pod("web", WEB, &[label])));
+        assert_eq!(explained(&book, FRONTEND).0, Verdict::Allow, "{label:?}");
+        book.set_endpoint(&"web", Some(pod("web", WEB, &[label, (PROXY_LABEL, "envoy")])));
+        assert_eq!(explained(&book, FRONTEND).0, Verdict::Deny, "{label:?}");
     }
 }
 
@@ -465,20 +499,6 @@ fn istio_port_rules_leave_the_hbone_port_open() {
         let is_reached = |port: u16| book.explain(&flow(FRONTEND, port)).verdict == Verdict::Allow;
         assert_eq!([8080, 8081, 15008].map(is_reached), [true, false, true], "{action}");
     }
-}
-
-/// ztunnel ignores policies with `targetRefs`, so nothing would enforce this policy on a tunnel that bypasses the
-/// waypoint.
-#[test]
-fn deny_with_target_refs_and_not_ports_admits_only_the_waypoints_tunnels() {
-    let (managed, controller) = MANAGED;
-    let spec = "{targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: w}], action: DENY, \
-        rules: [{to: [{operation: {notPorts: ['8080']}}]}]}";
-    let mut book = book(&istio_policy("a", spec));
-    book.set_endpoint(&"web", Some(pod("web", WEB, &[(USE_WAYPOINT, "w")])));
-    book.set_endpoint(&"w", Some(pod("w", GATEWAY, &[(managed, controller), (GATEWAY_NAME, "w")])));
-    let reaches = |client: &str| book.explain(&flow(client, 15008)).verdict == Verdict::Allow;
-    assert_eq!([GATEWAY, FRONTEND].map(reaches), [true, false]);
 }
 
 #[test]

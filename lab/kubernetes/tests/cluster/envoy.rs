@@ -28,7 +28,9 @@ spec:
   selector: app == 'web'
   ingress:
   - action: Allow
+    protocol: TCP
     source: {selector: app == 'friend'}
+    destination: {ports: [8443]}
     http: {methods: [GET], paths: [{exact: /projects/calico}, {prefix: /users}]}
 ";
 

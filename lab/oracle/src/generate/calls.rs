@@ -13,7 +13,7 @@ use tartan_objects::istio::{
     Source, TargetRef,
 };
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
-use tartan_objects::policy::Direction;
+use tartan_objects::policy::{Direction, Ports};
 
 use super::objects::{SERVICES, object};
 use super::rules::{calico_rule, selector};
@@ -94,7 +94,10 @@ fn calico_request_rule(dice: &mut Dice) -> CalicoRule {
         return calico_rule(dice, Direction::Ingress, true);
     }
     let mut rule = CalicoRule::for_all(RuleAction::Allow);
-    rule.protocol = dice.pick(&[None, Some(TCP)]);
+    rule.protocol = dice.pick(&[None, Some(TCP), Some(TCP), Some(TCP)]);
+    if rule.protocol.is_some() && !dice.is_one_in(4) {
+        rule.destination.ports = vec![Ports::Range(1, 10_000)];
+    }
     if dice.roll(3) == 0 {
         rule.action = dice.pick(&[RuleAction::Allow, RuleAction::Deny]);
         let names = vec![dice.pick(&ACCOUNTS).parse().unwrap()];

@@ -21,11 +21,24 @@ pub(super) fn decision(
     rules: &[CalicoRule],
     namespace: Option<&Name>,
 ) -> Option<RuleAction> {
-    let decides = |rule: &&CalicoRule| {
-        let matcher = RuleMatcher { cluster, flow, proxy_view, namespace, action: rule.action };
-        rule.action != RuleAction::Log && matcher.matches(rule)
-    };
-    rules.iter().find(decides).map(|rule| rule.action)
+    for rule in rules.iter().filter(|rule| rule.action != RuleAction::Log) {
+        let matches = |proxy_view| {
+            RuleMatcher { cluster, flow, proxy_view, namespace, action: rule.action }.matches(rule)
+        };
+        if matches(ProxyView::default()) {
+            return Some(rule.action);
+        }
+        if !matches(proxy_view) {
+            continue;
+        }
+        let has_ports = !rule.destination.ports.is_empty();
+        match rule.action {
+            _ if has_ports || proxy_view.serves_all_ports => return Some(rule.action),
+            RuleAction::Allow => {}
+            _ => return Some(RuleAction::Deny),
+        }
+    }
+    None
 }
 
 /// Matches a flow against one rule of a policy.

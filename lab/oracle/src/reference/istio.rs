@@ -36,8 +36,18 @@ pub(super) fn verdict(cluster: &Cluster, flow: &Flow, proxy_view: ProxyView<'_>)
     };
     let matches = |policies: &[&AuthorizationPolicy]| {
         policies.iter().any(|policy| {
-            let matcher = RuleMatcher { cluster, flow, proxy_view, policy };
-            policy.spec.rules.iter().any(|rule| matcher.matches(rule))
+            let matches = |rule: &AuthorizationRule, proxy_view| {
+                RuleMatcher { cluster, flow, proxy_view, policy }.matches(rule)
+            };
+            policy.spec.rules.iter().any(|rule| {
+                if proxy_view.serves_all_ports || policy.spec.action == AuthorizationAction::Deny {
+                    return matches(rule, proxy_view);
+                }
+                let mut with_ports = rule.clone();
+                with_ports.to.retain(|operation| !operation.ports.is_empty());
+                matches(rule, ProxyView::default())
+                    || !with_ports.to.is_empty() && matches(&with_ports, proxy_view)
+            })
         })
     };
     let allowing = policies_with(AuthorizationAction::Allow);

@@ -8,6 +8,7 @@ use tartan_objects::calico::{
 };
 use tartan_objects::cluster_policy::{ClusterNetworkPolicy, ClusterTier};
 use tartan_objects::http::HttpRequest;
+use tartan_objects::istio::PROXY_LABEL;
 use tartan_objects::object::PolicyObject;
 use tartan_objects::policy::Direction;
 
@@ -41,8 +42,13 @@ pub fn request_verdict(
     }
     let sees_requests = cluster.service_mesh && flow.protocol == TCP;
     let has_proxy = cluster.pod_at(flow.to).is_some_and(|pod| pod.has_proxy);
-    let proxy_view =
-        if sees_requests && has_proxy { ProxyView { http, account } } else { ProxyView::default() };
+    let is_istio = |pod: &Pod| pod.labels.get(PROXY_LABEL).is_some_and(|proxy| proxy == "istio");
+    let serves_all_ports = cluster.pod_at(flow.to).is_some_and(is_istio);
+    let proxy_view = if sees_requests && has_proxy {
+        ProxyView { http, account, serves_all_ports }
+    } else {
+        ProxyView::default()
+    };
     let egress = side(cluster, flow, ProxyView::default(), Direction::Egress);
     let ingress = side(cluster, flow, proxy_view, Direction::Ingress);
     // Both the network policies and Istio's policies must allow the request.

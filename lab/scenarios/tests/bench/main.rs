@@ -104,7 +104,8 @@ fn requests_that_a_proxy_asks_about() {
     policies::apply(
         &mesh.lab,
         "{apiVersion: projectcalico.org/v3, kind: NetworkPolicy, metadata: {name: api, namespace: shop}, spec: \
-         {selector: app == 'tradingapp', ingress: [{action: Allow, http: {methods: [GET], paths: [{prefix: /api}]}}]}}",
+         {selector: app == 'tradingapp', ingress: [{action: Allow, protocol: TCP, destination: {ports: ['8443:8447']}, \
+         http: {methods: [GET], paths: [{prefix: /api}]}}]}}",
     );
     let _envoy = mesh.start("shop/web", &with_plain_listeners(mesh.sidecar("shop/web")));
     let mut ways = [HTTP, PLAIN[0], PLAIN[1]].map(|port| {

@@ -29,10 +29,11 @@ const MAX_LATENCY_AFTER_APPLY: Duration = Duration::from_millis(100);
 /// Returns a policy that allows `method` on the path `ALLOWED`, and all connections to Envoy's non-HTTP port.
 fn policy(method: &str) -> String {
     let http = format!("{{methods: [{method}], paths: [{{exact: {ALLOWED}}}]}}");
+    let web = format!("{{action: Allow, protocol: TCP, destination: {{ports: [{HTTP}]}}, http: {http}}}");
     let others = format!("{{action: Allow, protocol: TCP, destination: {{ports: [{TCP}]}}}}");
     format!(
         "apiVersion: projectcalico.org/v3\nkind: NetworkPolicy\nmetadata: {{name: users, namespace: shop}}\n\
-         spec: {{selector: app == 'tradingapp', ingress: [{{action: Allow, http: {http}}}, {others}]}}\n"
+         spec: {{selector: app == 'tradingapp', ingress: [{web}, {others}]}}\n"
     )
 }
 

@@ -18,8 +18,13 @@ metadata: {name: users, namespace: shop}
 spec:
   selector: app == 'tradingapp'
   ingress:
-  - {action: Allow, http: {methods: [GET], paths: [{prefix: /users}]}}
   - action: Allow
+    protocol: TCP
+    destination: {ports: ['8443:9000']}
+    http: {methods: [GET], paths: [{prefix: /users}]}
+  - action: Allow
+    protocol: TCP
+    destination: {ports: ['8443:9000']}
     source: {serviceAccounts: {names: [frontend]}}
     http: {methods: [POST]}
 ";

@@ -12,7 +12,11 @@ kind: NetworkPolicy
 metadata: {name: api, namespace: shop}
 spec:
   selector: app == 'tradingapp'
-  ingress: [{action: Allow, http: {paths: [{prefix: /api}, {exact: /login}]}}]
+  ingress:
+  - action: Allow
+    protocol: TCP
+    destination: {ports: [8443]}
+    http: {paths: [{prefix: /api}, {exact: /login}]}
 ";
 
 const ALLOWED: [&str; 9] = [

@@ -19,6 +19,8 @@ spec:
   selector: app == 'tradingapp'
   ingress:
   - action: Allow
+    protocol: TCP
+    destination: {ports: ['8443:8445']}
     http: {methods: [GET], paths: [{exact: /projects/calico}, {prefix: /users}]}
   egress: [{action: Allow}]
 ---
@@ -30,6 +32,8 @@ spec:
   ingress:
   - action: Allow
     source: {serviceAccounts: {names: [frontend]}}
+    protocol: TCP
+    destination: {ports: ['8443:8445']}
     http: {methods: [POST, PUT], paths: [{prefix: /orders}]}
   - action: Allow
     protocol: TCP

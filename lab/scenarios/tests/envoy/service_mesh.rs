@@ -43,7 +43,7 @@ impl ServiceMesh {
     pub(crate) fn up(name: &str, store: &str, pods: &[Pod<'_>]) -> Option<ServiceMesh> {
         let envoy = cached(VERSIONS[0])?;
         let nodes = ["--nodes", "2", "--pods", "0", "--family", "dual", "--store", store];
-        let network = ["--preset", "canal", "--set", "serviceMesh=true"];
+        let network = ["--preset", "canal", "--set", "serviceMesh=true", "--set", "flowLog=true"];
         let lab = Lab::up(name, &[&nodes[..], &network].concat());
         let certificates = tempfile::tempdir().unwrap();
         let pki = Pki::new(certificates.path());

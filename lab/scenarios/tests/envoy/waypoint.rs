@@ -1,12 +1,14 @@
 //! Tests of Istio's ambient mode: a waypoint proxy authorizes requests for its pods, and the kernel prevents clients from
 //! bypassing it.
 
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
+use serde_json::{Value, json};
 use tartan_scenarios::envoy::{Caller, config};
-use tartan_scenarios::policies;
+use tartan_scenarios::{policies, wait_until};
 
-use crate::service_mesh::{CLIENT, GREETING, ServiceMesh, is_connected};
+use crate::service_mesh::{CLIENT, GREETING, ServiceMesh, WAIT_TIMEOUT, is_connected};
 
 /// Labels that Istio sets on waypoint pods.
 const WAYPOINT: &[(&str, &str)] = &[
@@ -80,9 +82,41 @@ fn waypoint_authorizes_requests_for_its_pods() {
     let row = mesh.refused("n2", "jobs/batch", "/orders/7");
     assert_eq!(row["to"]["pod"], "shop/orders", "{row}");
 
+    assert_eq!(ask("shop/frontend", "/orders/7?token=secret", &[]), 200);
+    assert_logged_and_suggested(&mesh);
+
     // Only the waypoint may reach the HBONE port, because that port tunnels to all other ports.
     let reaches = |pod| is_connected(&mesh.netns(pod), server);
     assert_eq!(["shop/frontend", "jobs/batch", "shop/waypoint"].map(reaches), [false, false, true]);
     let past_it = is_connected(&mesh.netns("shop/frontend"), mesh.at("shop/orders", GREETING));
     assert!(!past_it, "a direct connection bypasses the waypoint's authorization");
+}
+
+/// The kernel sees only the two tunnels, so these facts come from the waypoint's questions.
+#[track_caller]
+fn assert_logged_and_suggested(mesh: &ServiceMesh) {
+    let logged = || mesh.lab.verb("n2", &["flows", "-o", "json"]).stdout;
+    let has = |client: &str, path: &str, verdict: &str| {
+        let text = logged();
+        text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).any(|row| {
+            let ends = [&row["source"]["pod"], &row["destination"]["pod"]];
+            ends == [client, "orders"]
+                && row["request"] == json!({"method": "GET", "path": path})
+                && row["verdict"] == verdict
+        })
+    };
+    wait_until("the flow log has the requests", WAIT_TIMEOUT, || {
+        has("frontend", "/orders/7", "allowed")
+            && has("frontend", "/admin", "denied")
+            && has("batch", "/orders/7", "denied")
+    });
+    assert!(!logged().contains("secret"));
+    let file = mesh.lab.file("n2", "changed.yaml");
+    for (prefix, breaks) in [("/orders/7", false), ("/carts", true)] {
+        fs::write(&file, POLICY.replace("/orders", prefix)).unwrap();
+        let run = mesh.lab.verb("n2", &["plan", "--check-observed", "-f", file.to_str().unwrap()]);
+        assert_eq!(run.code == 1, breaks, "{run:?}");
+    }
+    let suggested = mesh.lab.verb("n2", &["policy", "suggest", "--workload", "shop/frontend"]).stdout;
+    assert!(suggested.contains("port: 8080"), "{suggested}");
 }

@@ -191,6 +191,7 @@ pub(crate) fn add_connection(report: &mut FlowReport, parties: [usize; 2], port:
     };
     let latest = ConnectionKey { protocol: 6, client, server };
     report.sums.push(Sum {
+        requests: [].into(),
         other_names: [].into(),
         frontends: [].into(),
         parties,

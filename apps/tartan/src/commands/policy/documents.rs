@@ -13,7 +13,12 @@ pub(super) fn unenforced(documents: &[(Value, Source)]) -> Vec<LintRow> {
     let row = |(document, source): &(Value, Source)| {
         let advice = kinds::replacement(text(document, "/apiVersion"), text(document, "/kind")?)?;
         let message = format!("Tartan does not enforce this kind: {advice}");
-        Some(LintRow { code: "KindNotEnforced".into(), rule: name(document, source)?, message })
+        Some(LintRow {
+            code: "KindNotEnforced".into(),
+            rule: name(document, source)?,
+            message,
+            fixes: Vec::new(),
+        })
     };
     documents.iter().filter_map(row).collect()
 }
@@ -35,7 +40,12 @@ pub(super) fn second_authorizers(documents: &[(Value, Source)]) -> Vec<LintRow> 
             other.provider,
             text(other.document, "/metadata/name").unwrap_or_default()
         );
-        Some(LintRow { code: "TwoAuthorizers".into(), rule: name(policy.document, source)?, message })
+        Some(LintRow {
+            code: "TwoAuthorizers".into(),
+            rule: name(policy.document, source)?,
+            message,
+            fixes: Vec::new(),
+        })
     };
     policies.iter().enumerate().filter_map(row).collect()
 }

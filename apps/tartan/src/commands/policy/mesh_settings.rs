@@ -45,7 +45,7 @@ fn rows(document: &Value, source: &Source, aliases: &AliasBudget) -> Vec<LintRow
     let Some(rule) = name(document, source) else { return Vec::new() };
     let row = |gap: Gap| {
         let (code, message) = gap.code_and_message();
-        LintRow { code: code.into(), rule: rule.clone(), message: message.into() }
+        LintRow { code: code.into(), rule: rule.clone(), message: message.into(), fixes: Vec::new() }
     };
     found.into_iter().map(row).collect()
 }

@@ -10,7 +10,7 @@ use tartan_api::rpc::Request;
 use tartan_api::verb::{NodeRow, Plan};
 use tartan_flows::Edge;
 use tartan_flows::filter::DNS_PORT;
-use tartan_flows::suggest::{Options, Policy, Suggester, full_name, workload_of};
+use tartan_flows::suggest::{Options, Policy, Suggester, full_name, port_restrictions, workload_of};
 use tartan_model::{Names, ProtocolNumber};
 use tartan_objects::object::{self, Object, PolicyObjectKind};
 
@@ -63,6 +63,18 @@ pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
     remarks.extend(suggester.warnings().iter().map(|warning| format!("warning: {warning}")));
     remarks.extend(outdated_policies(shared, &log, &policies));
     remarks.iter().rev().for_each(|remark| say(format_args!("{remark}")));
+    for ((namespace, name), restriction) in port_restrictions(&needed) {
+        let advice = match restriction {
+            Some(policy) => format!(
+                "this policy closes all but those that are declared or were observed:\n---\n{}",
+                policy.trim_end()
+            ),
+            None => "restrict them with an AuthorizationPolicy".into(),
+        };
+        say(format_args!(
+            "warning: the rule for Istio's port 15008 opens every port of {namespace}/{name} to its clients; {advice}"
+        ));
+    }
     let is_safe = if policies.is_empty() {
         say(format_args!(
             "note: no policy is suggested; `tartan flows --summary` lists the observed connections"

@@ -38,6 +38,7 @@ pub(crate) fn run(shared: &Shared, args: &UnusedArgs) -> Result<ExitCode> {
                 "since {}, no connection matched this {side} rule, or another rule matched first",
                 reach.since
             ),
+            fixes: Vec::new(),
         }
     };
     // A policy without a namespace may select any pod.

@@ -235,7 +235,8 @@ fn ends_of(edge: &Edge) -> String {
 
 fn id_of(edge: &Edge) -> String {
     let expired = if edge.destination.is_lookup_expired { " expired" } else { "" };
-    format!("{} {:?}{expired}", ends_of(edge), edge.verdict)
+    let requests = if edge.destination.requests.is_empty() { "" } else { " requests" };
+    format!("{} {:?}{expired}{requests}", ends_of(edge), edge.verdict)
 }
 
 /// Returns the hubs: workloads that connect to more than half of all workloads, and to at least [`MIN_HUB_SERVERS`].

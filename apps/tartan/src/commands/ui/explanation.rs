@@ -4,6 +4,7 @@
 use anyhow::{Context, Result};
 use serde::Serialize;
 use tartan_api::explain::{Explain, Explanation, LookupState, Party, Side, Verdict};
+use tartan_api::flows::ProxiedRequest;
 use tartan_api::flows::{Entrance, PartyKind};
 use tartan_flows::filter::DNS_PORT;
 use tartan_flows::suggest::{Options, Policy, Suggester};
@@ -42,10 +43,12 @@ impl EdgeExplanation {
             family: None,
             source_port: None,
             icmp: (!protocol.has_ports()).then(|| key.server.port().to_be_bytes().into()),
-            http: None,
+            http: sample.request.as_ref().and_then(ProxiedRequest::http),
         };
         let mut explanation = log.agent().explain(&asked)?;
-        if let Some(Entrance { node, frontend, .. }) = &sample.entrance
+        // A request goes to a Service's waypoint, which may not serve the pod's own address.
+        let of_request = edge.entrances.iter().flatten().next().filter(|_| sample.request.is_some());
+        if let Some(Entrance { node, frontend, .. }) = sample.entrance.as_ref().or(of_request)
             && let Ok(Some((_, agent))) = fleet.find(Some(&node.parse()?))
         {
             let destination = Party::Address(frontend.ip());

@@ -32,6 +32,7 @@ pub(crate) fn explanation(asked: &Explain, told: &Explanation, unused: Option<&B
     let (client, server) = (end(&asked.source, told.from), end(&asked.destination, told.to));
     let mut text =
         format!("{verdict}: {client} to {server}, {}{port}{request}\n{}\n", asked.protocol, told.reason);
+    text.extend(told.service_mesh.iter().map(|way| format!("Istio carries it {way}\n")));
     if !told.calls.is_empty() {
         text.push_str(&format!("allowed for these requests only: {}\n", told.calls.join(", ")));
     }

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use tartan_api::flows::ProxiedRequest;
 use tartan_api::flows::{Outcome, Party, PartyKind};
 use tartan_flows::rows::{DecisionRow, EdgeRow, EndRow, FlowRow, RowVerdict};
 use tartan_flows::suggest::full_name;
+use tartan_model::Names;
 
 use super::{Layout, clean};
 use crate::commands::flows::Breakage;
@@ -95,7 +97,7 @@ pub(crate) fn flows(rows: &[FlowRow], has_new_columns: bool, shows_names: bool) 
             or_dash(row.bytes_sent.map(bytes)),
             or_dash(row.bytes_received.map(bytes)),
             or_dash(row.destination.service.clone()),
-            remark(&row.decision, None),
+            with_requests(row.request.iter(), remark(&row.decision, None)),
         ]
     };
     let header =
@@ -120,7 +122,10 @@ pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool, shows_names: bool) 
             failed,
             bytes(row.bytes_sent),
             bytes(row.bytes_received),
-            remark(&row.decision, row.failure.as_ref().or(expired.as_ref()).or(egress.as_ref())),
+            with_requests(
+                row.destination.requests.iter(),
+                remark(&row.decision, row.failure.as_ref().or(expired.as_ref()).or(egress.as_ref())),
+            ),
         ]);
         cells
     };
@@ -134,8 +139,9 @@ pub(crate) fn edges(rows: &[EdgeRow], has_new_columns: bool, shows_names: bool) 
 fn without_names(rows: &[EdgeRow]) -> Vec<EdgeRow> {
     let (mut joined, mut positions) = (Vec::<EdgeRow>::new(), BTreeMap::new());
     for row in rows {
-        let Party { kind, namespace, pod, workload, node, labels, .. } = row.destination.clone();
-        let destination = Party { kind, namespace, pod, workload, node, labels, ..Party::default() };
+        let Party { kind, namespace, pod, workload, node, labels, requests, .. } = row.destination.clone();
+        let destination =
+            Party { kind, namespace, pod, workload, node, labels, requests, ..Party::default() };
         let key = (&row.source, destination.clone(), &row.protocol, row.port, row.decision.verdict.word());
         let position = *positions.entry(key).or_insert(joined.len());
         let Some(all) = joined.get_mut(position) else {
@@ -196,11 +202,25 @@ fn remark(decision: &DecisionRow, failure: Option<&String>) -> String {
     }
 }
 
+/// Puts the first few of a row's requests before its remark.
+fn with_requests<'a>(requests: impl ExactSizeIterator<Item = &'a ProxiedRequest>, remark: String) -> String {
+    match (requests.len(), remark.is_empty()) {
+        (0, _) => remark,
+        (_, true) => Names::first(3, requests).to_string(),
+        (_, false) => format!("{}: {remark}", Names::first(3, requests)),
+    }
+}
+
 fn flow_cells(row: &FlowRow, shows_names: bool) -> Vec<String> {
     let (source, destination) = (&row.source, &row.destination.end);
+    let state = match (&row.request, &row.end) {
+        (Some(_), _) => "asked",
+        (None, Some(_)) => "closed",
+        (None, None) => "open",
+    };
     vec![
         or_dash(row.start.clone()),
-        if row.end.is_some() { "closed" } else { "open" }.into(),
+        state.into(),
         name(source),
         destination
             .name
@@ -270,7 +290,11 @@ pub(crate) fn flow_line(row: &FlowRow) -> String {
     {
         *verdict = outcome_word(failure).into();
     }
-    line(cells)
+    let text = line(cells);
+    match &row.request {
+        Some(request) => format!("{}  {}\n", text.trim_end(), clean(&request.to_string())),
+        None => text,
+    }
 }
 
 fn line(cells: impl IntoIterator<Item = String>) -> String {

@@ -15,7 +15,8 @@ use super::{assert_connected, ready};
 const NETWORK: &str = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
     spec: {preset: canal, serviceMesh: true}}";
 const GET: &str = "{apiVersion: projectcalico.org/v3, kind: NetworkPolicy, metadata: {name: web}, \
-    spec: {selector: app == 'web', ingress: [{action: Allow, protocol: TCP, http: {methods: [GET]}}]}}";
+    spec: {selector: app == 'web', ingress: [{action: Allow, protocol: TCP, destination: {ports: [80, 8080]}, \
+    http: {methods: [GET]}}]}}";
 
 fn cluster() -> MemoryCluster {
     let cluster = MemoryCluster::default();

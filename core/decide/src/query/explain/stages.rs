@@ -3,9 +3,11 @@
 use tartan_api::explain::{Explain, Party};
 use tartan_model::{Path, Protocol};
 use tartan_policy::explain::Flow;
+use tartan_policy::mesh::Addressing;
 
 use super::path::{self, PathReport};
 use super::routing::RoutingState;
+use super::service_mesh;
 use super::trace::{Finding, Trace};
 use crate::networks::egress;
 use crate::query::evaluation::Attempt;
@@ -81,8 +83,16 @@ pub(super) fn unpublished(world: &World, trace: &Trace) -> Option<Finding> {
 
 fn evaluate_policies(world: &World, _: &dyn RoutingState, trace: &mut Trace) -> Option<Finding> {
     let Trace { flow, pre_dnat, entry, .. } = *trace;
-    let attempt = Attempt { flow, names: &trace.names, pre_dnat, entry, http: trace.query.http.as_ref() };
+    let addressing = match &trace.service {
+        Some(service) => service.clone(),
+        None if pre_dnat.is_some() || entry.is_some() => Addressing::Frontend,
+        None => world.policy.rulebook().addressing(&trace.query, &flow),
+    };
+    let http = trace.query.http.as_ref();
+    let attempt = Attempt { flow, names: &trace.names, pre_dnat, entry, addressing: &addressing, http };
     trace.outcome = attempt.evaluate(world, world);
+    let way = service_mesh::describe(world, &attempt, trace.outcome.is_denied());
+    trace.findings.extend(way.map(Finding::Mesh));
     trace.flow = trace.outcome.arriving;
     let node = addresses::node_name(world, trace.outcome.masquerader?)?;
     let is_hidden = addresses::is_node_address(world, trace.flow.client);

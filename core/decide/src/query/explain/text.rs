@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use tartan_api::explain::{Explanation, Layer, Step};
 use tartan_model::{Direction, Verdict};
-use tartan_objects::object::PolicyObjectKind;
 use tartan_policy::explain::{self as compiler, Flow};
 use tartan_policy::form::{Action, Kind};
 use tartan_policy::request::Certificate;
@@ -22,7 +21,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
     let (mut is_cached, mut masqueraded) = (false, None);
     let mut lookup = None;
     let leaving = &trace.outcome.leaving;
-    let mut egress_address = None;
+    let (mut egress_address, mut service_mesh) = (None, None);
     for finding in &trace.findings {
         match finding {
             Finding::Service { name, backends, port } => {
@@ -50,6 +49,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
             }
             Finding::Hint(text) => hint = hint.or(Some(text)),
             Finding::Path(path) => hint = hint.or(path.hint.as_ref()),
+            Finding::Mesh(text) => service_mesh = Some(text.clone()),
             Finding::Cached => is_cached = true,
             Finding::Isolated(_) | Finding::Obstacle(_) => {}
         }
@@ -58,6 +58,8 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
     if let Some(node) = &trace.outcome.forwarder {
         after.push(format!("node {} does not forward it", world.peers.name_of(node)));
     }
+    let denial = policies.decisive.as_ref().filter(|_| policies.verdict == Verdict::Deny);
+    after.extend(denial.and_then(|step| super::service_mesh::tunnel_denial(step, flow.port)));
     let missing = [missing_proxy(world, flow, policies), missing_account(world, flow, policies)];
     after.extend(missing.into_iter().flatten().map(String::from));
     after.extend(bypass(world, trace));
@@ -71,8 +73,10 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
             addresses::pods_at(world, end).into_iter().find_map(|pod| world.policy.engine().endpoint(&pod));
         pod.map_or_else(|| end.to_string(), |pod| pod.name.to_string())
     };
-    let cause =
-        || reason(world.evaluated_directions(flow).1, policies, (&name(leaving.client), &name(flow.server)));
+    let hop = policies.decisive.as_ref().and_then(|step| step.hop);
+    let (client, server) =
+        hop.map_or((leaving.client, flow.server), |hop| (hop.flow.client, hop.flow.server));
+    let cause = || reason(world.evaluated_directions(flow).1, policies, (&name(client), &name(server)));
     after.insert(0, before + &trace.isolation().cloned().unwrap_or_else(cause));
     let calls = if is_forwarder_denying { Vec::new() } else { policies.allowed_requests.clone() };
     let layer = |step| if is_forwarder_denying { Layer::Kernel } else { enforcing_layer(world, flow, step) };
@@ -83,7 +87,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
         if step.action.is_some() || is_forwarder_denying {
             return reported;
         }
-        let flow = world.flow_at(step.direction, flow);
+        let flow = step.hop.map_or_else(|| world.flow_at(step.direction, flow), |hop| hop.flow);
         let engine = world.policy.engine();
         if let Some(mismatch) = engine.mismatch(&flow, step, &trace.names) {
             let lacks_only_lookup =
@@ -102,6 +106,7 @@ pub(super) fn explanation(world: &World, trace: &Trace) -> Explanation {
         lookup,
         egress_address,
         masquerade_address: masqueraded.copied(),
+        service_mesh,
         verdict: if trace.is_denied() { Verdict::Deny } else { Verdict::Allow },
         direction: decisive.map(|step| step.direction),
         rule: decisive.map(|step| rule_name(world, &step.policy, step.rule)),
@@ -151,8 +156,9 @@ fn reason(
             "{policy} has doNotTrack and allows the connection, but no rule allows the replies: add one"
         );
     }
+    let is_by_istio = step.hop.is_some_and(|hop| hop.by == compiler::Enforcer::Istio);
     match (step.rule, explanation.verdict) {
-        (Some(rule), Verdict::Allow) if step.action == Some(Action::Pass) => {
+        (Some(rule), Verdict::Allow) if step.action == Some(Action::Pass) && !is_by_istio => {
             format!(
                 "{policy}, rule {rule}, passes this {traffic} to the next tier, and no later tier denies it"
             )
@@ -166,6 +172,9 @@ fn reason(
 /// Returns whether the kernel or the proxy enforces the deciding step. The kernel does if the verdict is the same for
 /// all requests.
 fn enforcing_layer(world: &World, flow: &Flow, decisive: &compiler::Step) -> Layer {
+    if let Some(hop) = decisive.hop {
+        return if hop.by == compiler::Enforcer::Kernel { Layer::Kernel } else { Layer::Proxy };
+    }
     let request_rules = || world.policy.rulebook().request_rules(flow, &Certificate::None).describe();
     let is_per_request = decisive.direction == Direction::Ingress && !request_rules().is_empty();
     if is_per_request { Layer::Proxy } else { Layer::Kernel }
@@ -186,16 +195,16 @@ fn missing_proxy(world: &World, flow: &Flow, explanation: &compiler::Explanation
         return Some("layer 7 rules match nothing without serviceMesh: true in the ClusterNetwork");
     }
     let rulebook = world.policy.rulebook();
+    let is_at_proxy =
+        |step: &compiler::Step| step.hop.is_some_and(|hop| hop.by != compiler::Enforcer::Kernel);
+    if explanation.decisive.as_ref().is_some_and(is_at_proxy) {
+        return None;
+    }
     let pod = pods.iter().find(|pod| !rulebook.is_proxied(pod))?;
-    if rulebook.waypoint(pod).is_none() {
+    if rulebook.waypoints(pod).is_empty() {
         return Some("layer 7 rules match nothing, because the pod has no proxy");
     }
-    let is_network_policy =
-        |step: &compiler::Step| step.policy.kind != Kind::Object(PolicyObjectKind::AuthorizationPolicy);
-    let is_unchecked = explanation.steps.iter().any(|step| needs_proxy(step) && is_network_policy(step));
-    is_unchecked.then_some(
-        "layer 7 rules match nothing, because no CUSTOM policy makes the pod's waypoint ask the agent",
-    )
+    Some("layer 7 rules match nothing, because no CUSTOM policy makes the pod's waypoint ask the agent")
 }
 
 /// Returns a hint if the connection is denied and rules for service accounts could not match, because the client's

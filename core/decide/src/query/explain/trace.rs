@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use tartan_api::explain::{Explain, LookupState};
 use tartan_model::{Direction, DomainName, HostPort};
 use tartan_policy::explain::Flow;
+use tartan_policy::mesh::Addressing;
 
 use super::path::PathReport;
 use crate::query::evaluation::{Outcome, ServiceEntry};
@@ -36,6 +37,8 @@ pub(super) enum Finding {
     Path(PathReport),
     /// A definite cause of packet loss. It says more than a problem that probes found on the path.
     Obstacle(String),
+    /// How Istio carries the connection.
+    Mesh(String),
     /// Of several hints, the first is shown.
     Hint(String),
     /// The flow cache forwards the connection, if it works.
@@ -52,6 +55,8 @@ pub(super) struct Trace {
     /// The connection as it was before its destination was translated.
     pub(super) pre_dnat: Option<Flow>,
     pub(super) entry: Option<ServiceEntry>,
+    /// What the client connects to, if that is a Service.
+    pub(super) service: Option<Addressing>,
     pub(super) outcome: Outcome,
     /// The names by which rules match the server.
     pub(super) names: Vec<DomainName>,
@@ -70,6 +75,7 @@ impl Trace {
             flow,
             pre_dnat: None,
             entry: None,
+            service: None,
             outcome: Outcome::allowed(flow),
             names: Vec::new(),
             name: None,

@@ -187,9 +187,8 @@ fn compare_attempt(
     if before.verdict == after.verdict {
         return Some(false);
     }
-    let of_ends = comparison.both(|world, topology| {
-        policies::of_both_ends(world, topology, &attempt.flow, attempt.names).verdict
-    })?;
+    let of_ends =
+        comparison.both(|world, topology| policies::of_both_ends(world, topology, &attempt).verdict)?;
     if of_ends != [before.verdict, after.verdict] {
         comparison.add(ends, range, &after);
     }

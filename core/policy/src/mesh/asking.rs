@@ -3,14 +3,11 @@
 use std::collections::BTreeSet;
 
 use tartan_model::ObjectName;
-use tartan_objects::istio::{AuthorizationAction, AuthorizationPolicy, AuthorizationRule, ROOT_NAMESPACE};
+use tartan_objects::istio::{AuthorizationAction, AuthorizationPolicy, AuthorizationRule, PROVIDER};
 
-use crate::authorization::GATEWAY_API;
-
-/// The agent's name among the extension providers of Istio's mesh configuration.
-const PROVIDER: &str = "tartan";
-/// The GatewayClass of waypoints.
-const CLASS: &str = "istio-waypoint";
+use super::authorization::{Target, targets};
+use super::waypoint;
+use crate::Selector;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AskingWaypoints {
@@ -19,7 +16,7 @@ pub(crate) struct AskingWaypoints {
 }
 
 impl AskingWaypoints {
-    /// Adds the waypoints that a policy makes ask (Istio, pilot/pkg/model/policyattachment.go, `ShouldAttachPolicy`). A Service as
+    /// Adds the waypoints that a policy makes ask. A Service as
     /// the target does not count, because the waypoint would forward other requests to the same pods unchecked.
     pub(crate) fn add(&mut self, policy: &AuthorizationPolicy) {
         let (namespace, spec) = (&policy.metadata.namespace, &policy.spec);
@@ -28,14 +25,18 @@ impl AskingWaypoints {
         if spec.action != AuthorizationAction::Custom || !is_agent || !is_total || !policy.is_enforced() {
             return;
         }
-        for target in spec.target_refs.iter().filter(|target| target.group == GATEWAY_API) {
-            if target.kind == "Gateway" {
-                self.named
-                    .insert(ObjectName { namespace: Some(namespace.clone()), name: target.name.clone() });
-            } else if target.kind == "GatewayClass" {
-                self.is_all |= target.name.as_str() == CLASS && namespace.as_str() == ROOT_NAMESPACE;
+        for target in targets(spec, namespace) {
+            match target {
+                Target::Gateway(name) => drop(self.named.insert(name)),
+                Target::Waypoints => self.is_all = true,
+                Target::Service(_) => {}
             }
         }
+    }
+
+    /// Returns a selector for the pods of these waypoints, if there are any.
+    pub(crate) fn pods(&self) -> Option<Selector> {
+        if self.is_all { Some(waypoint::pods()) } else { waypoint::instances_of(self.named.iter()) }
     }
 
     pub(crate) fn contains(&self, waypoint: &ObjectName) -> bool {

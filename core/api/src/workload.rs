@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use tartan_api::container::{COMPOSE_PROJECT, COMPOSE_SERVICE};
+use crate::container::{COMPOSE_PROJECT, COMPOSE_SERVICE};
 
 type Labels = BTreeMap<String, String>;
 
 /// Labels that name an application, the most specific first.
-pub(crate) const NAME_LABELS: [&str; 5] =
-    [COMPOSE_SERVICE, "app.kubernetes.io/name", "app", "k8s-app", "name"];
+pub const NAME_LABELS: [&str; 5] = [COMPOSE_SERVICE, "app.kubernetes.io/name", "app", "k8s-app", "name"];
 
 /// Labels that differ between the pods or the versions of one workload.
 const VOLATILE_LABELS: [&str; 11] = [
@@ -68,7 +67,11 @@ pub fn stable_labels(labels: &Labels) -> Labels {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::labels;
+
+    fn labels(text: &str) -> Labels {
+        let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
+        pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    }
 
     #[test]
     fn pods_are_named_after_their_controller_or_application() {

@@ -1,7 +1,6 @@
 //! Translates Istio's AuthorizationPolicy to the internal form (Istio, "Authorization Policy").
 //!
-//! Istio's proxies enforce the same objects, and traffic must be allowed by both Istio and Tartan. Tartan also enforces
-//! them for pods without a proxy, and for clients that bypass the proxy.
+//! [`PodPolicies`](super::pod_policies::PodPolicies) decides which parts Tartan enforces, and which it leaves to Istio.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,20 +8,51 @@ use std::sync::Arc;
 use tartan_model::{Name, ObjectName, Order};
 use tartan_objects::http::{Pattern, RequestMatch, TextMatch};
 use tartan_objects::istio::{
-    AuthorizationAction, AuthorizationRule, AuthorizationSpec, GATEWAY_NAME, HBONE, ISTIO, Operation,
-    PROXY_LABEL, PROXY_PORTS, ROOT_NAMESPACE, Source, TRUST_DOMAIN, TargetRef,
+    AuthorizationAction, AuthorizationRule, AuthorizationSpec, GATEWAY_NAME, HBONE, Operation, PROXY_LABEL,
+    PROXY_PORTS, ROOT_NAMESPACE, Source, TRUST_DOMAIN, TargetRef,
 };
 
+use super::ports::tunnels;
+use super::role::WITH_ENVOY;
+use super::waypoint;
 use crate::Selector;
 use crate::form::{Action, PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, TCP, Tier, Traffic};
+use crate::kubernetes;
 use crate::kubernetes::with_labels;
 use crate::labels::{ACCOUNT, NAMESPACE, NAMESPACE_PREFIX};
 use crate::request::decode_path_patterns;
 use crate::services::Services;
-use crate::{kubernetes, waypoint};
 
 /// The API group of Gateways.
-pub(crate) const GATEWAY_API: &str = "gateway.networking.k8s.io";
+const GATEWAY_API: &str = "gateway.networking.k8s.io";
+/// The GatewayClass of waypoints.
+const WAYPOINT_CLASS: &str = "istio-waypoint";
+
+/// An object whose proxies enforce an AuthorizationPolicy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    /// The Service's waypoint enforces the policy for requests to the Service.
+    Service(ObjectName),
+    Gateway(ObjectName),
+    Waypoints,
+}
+
+/// Returns the `targetRefs` of a policy that Tartan can follow (Istio, pilot/pkg/model/policyattachment.go).
+pub(crate) fn targets(spec: &AuthorizationSpec, namespace: &Name) -> Vec<Target> {
+    let target = |written: &TargetRef| match (written.group.as_str(), written.kind.as_str()) {
+        ("" | "core", "Service") => Some(Target::Service(within(namespace, &written.name))),
+        (GATEWAY_API, "Gateway") => Some(Target::Gateway(within(namespace, &written.name))),
+        (GATEWAY_API, "GatewayClass") => {
+            let is_valid = written.name.as_str() == WAYPOINT_CLASS && namespace.as_str() == ROOT_NAMESPACE;
+            is_valid.then_some(Target::Waypoints)
+        }
+        _ => None,
+    };
+    spec.target_refs.iter().filter_map(target).collect()
+}
+
+/// The number of a rule that stands for no written one.
+pub(crate) const IMPLIED: usize = usize::MAX;
 
 /// A label key and its value.
 type Label = (&'static str, &'static str);
@@ -72,6 +102,7 @@ pub(crate) fn policy(
         order: Order::LAST,
         stored_name: None,
         selector: subject(spec, &namespace, services)?,
+        targets: targets(spec, &namespace),
         stages: BTreeSet::from([Stage::Local]),
         ingress: Some(rules),
         egress: None,
@@ -79,32 +110,35 @@ pub(crate) fn policy(
     })
 }
 
-/// Returns a rule that passes the ports that Istio's proxy serves itself. Istio does not intercept these ports, so its
-/// policies do not apply to them.
+/// Returns a rule that passes the ports that Istio's proxy serves itself, where its policies do not apply.
 fn proxy_ports(number: usize) -> Rule {
     let any_of = PROXY_PORTS.iter().map(|port| Ports::Range(*port, *port)).collect();
     let server = PortSet { any_of: Some(any_of), none_of: Vec::new() };
-    let has_proxy = Selector::Is(PROXY_LABEL.into(), ISTIO.into());
     Rule {
         traffic: Some(vec![Traffic { protocol: TCP, server, client: PortSet::default() }]),
-        own: Some(PeerMatch { selector: Some(has_proxy), pods_only: true, ..PeerMatch::default() }),
+        own: Some(kubernetes::pods_with(pods_with_envoy())),
         ..Rule::new(number, Action::Pass)
     }
 }
 
-/// Returns true for the implicit rules that [`policy`] adds for the proxy's own ports and for other protocols.
+fn pods_with_envoy() -> Selector {
+    Selector::Or(WITH_ENVOY.map(|(key, value)| Selector::Is(key.into(), value.into())).into())
+}
+
+/// Returns a rule that leaves tunnels to Istio, which sees the client's certificate and the port inside.
+pub(crate) fn passing_tunnels() -> Rule {
+    Rule { traffic: Some(vec![tunnels()]), ..Rule::new(IMPLIED, Action::Pass) }
+}
+
+/// Returns true for the rules that the user has not written: for the proxy's own ports, for tunnels and for other protocols.
 pub(crate) fn is_implied(policy: &Policy, rule: &Rule) -> bool {
-    (rule.own.is_some() || rule.not_protocol.is_some()) && policy.is_istios()
+    (rule.own.is_some() || rule.not_protocol.is_some() || rule.number == IMPLIED) && policy.is_istios()
 }
 
 /// Returns the Services in the policy's `targetRefs`.
 pub(crate) fn services_of(spec: &AuthorizationSpec, namespace: &Name) -> BTreeSet<ObjectName> {
-    let services = spec.target_refs.iter().filter(|target| is_service(target));
-    services.map(|target| within(namespace, &target.name)).collect()
-}
-
-fn is_service(target: &TargetRef) -> bool {
-    target.kind == "Service" && ["", "core"].contains(&target.group.as_str())
+    let service = |target| if let Target::Service(name) = target { Some(name) } else { None };
+    targets(spec, namespace).into_iter().filter_map(service).collect()
 }
 
 fn within(namespace: &Name, name: &Name) -> ObjectName {
@@ -116,14 +150,14 @@ fn within(namespace: &Name, name: &Name) -> ObjectName {
 /// `targetRefs`.
 fn subject(spec: &AuthorizationSpec, namespace: &Name, services: &Services) -> Option<Selector> {
     if !spec.target_refs.is_empty() {
-        let pods = |target: &TargetRef| match (target.group.as_str(), target.kind.as_str()) {
-            _ if is_service(target) => services.selector(&within(namespace, &target.name)),
-            (GATEWAY_API, "Gateway") => {
-                one_of(vec![waypoint::users(namespace, &target.name), gateway_pods(namespace, &target.name)])
+        let pods = |target: &Target| match target {
+            Target::Service(name) => services.selector(name),
+            Target::Gateway(name) => {
+                one_of(vec![waypoint::instances(name), gateway_pods(namespace, &name.name)])
             }
-            _ => None,
+            Target::Waypoints => Some(waypoint::pods()),
         };
-        return one_of(spec.target_refs.iter().filter_map(pods).collect());
+        return one_of(targets(spec, namespace).iter().filter_map(pods).collect());
     }
     if namespace.as_str() != ROOT_NAMESPACE {
         return Some(with_labels(
@@ -147,12 +181,10 @@ fn subject(spec: &AuthorizationSpec, namespace: &Name, services: &Services) -> O
     Some(with_labels(&spec.selector, in_mesh))
 }
 
-/// Returns a selector for the pods of an Istio gateway that is no waypoint. Without the proxy label, a rule with HTTP
-/// conditions would close the whole gateway, so such gateways are left to Istio.
+/// Returns a selector for the pods of an Istio gateway that is no waypoint.
 fn gateway_pods(namespace: &Name, gateway: &Name) -> Selector {
-    let is_istios = Selector::Is(PROXY_LABEL.into(), ISTIO.into());
     let is_named = Selector::Is(GATEWAY_NAME.into(), gateway.to_string());
-    kubernetes::within(namespace, is_named.and(is_istios).and(waypoint::non_waypoint_pods()))
+    kubernetes::within(namespace, is_named.and(pods_with_envoy()).and(waypoint::non_waypoint_pods()))
 }
 
 /// The conditions that one `source` of a rule places on the client.
@@ -175,7 +207,7 @@ fn rules(rule: &Rule, written: &AuthorizationRule, spec: &AuthorizationSpec, nam
     let operations = if written.to.is_empty() { everything.as_slice() } else { written.to.as_slice() };
     let mut rules = Vec::new();
     for operation in operations {
-        let traffic = traffic(operation, rule.action, spec.target_refs.is_empty());
+        let traffic = traffic(operation, rule.action);
         let base_rule = |source_needs_istio: bool| Rule {
             traffic: Some(vec![traffic.clone()]),
             request: call(operation, needs_istio || source_needs_istio),
@@ -201,19 +233,12 @@ fn rules(rule: &Rule, written: &AuthorizationRule, spec: &AuthorizationSpec, nam
     rules
 }
 
-/// Translates an operation's port conditions.
-///
-/// In ambient mode, connections to every port arrive in HBONE tunnels, and the node's ztunnel enforces the port
-/// conditions. A rule with port conditions must therefore leave the HBONE port open.
-///
-/// The exception is a DENY policy with `targetRefs` and `notPorts`. ztunnel ignores policies with `targetRefs`, so this
-/// one blocks the HBONE port too. ALLOW policies with `targetRefs` leave the port open: their waypoint may be set by a
-/// Service label, which Tartan does not read, and that waypoint would be locked out.
-fn traffic(operation: &Operation, action: Action, is_known_to_ztunnel: bool) -> Traffic {
+/// Translates an operation's port conditions. They leave the tunnel open, also for a pod whose labels do not show that it has one.
+fn traffic(operation: &Operation, action: Action) -> Traffic {
     let ranges = |ports: &[u16]| ports.iter().map(|port| Ports::Range(*port, *port)).collect::<Vec<Ports>>();
     let (mut any_of, mut none_of) = (ranges(&operation.ports), ranges(&operation.not_ports));
     let leaving_open = if action == Action::Deny { &mut none_of } else { &mut any_of };
-    if !leaving_open.is_empty() && (is_known_to_ztunnel || action != Action::Deny) {
+    if !leaving_open.is_empty() {
         leaving_open.push(Ports::Range(HBONE, HBONE));
     }
     let any_of = Some(any_of).filter(|ports| !ports.is_empty());

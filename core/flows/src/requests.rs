@@ -1,6 +1,6 @@
 //! Keeps the log of the requests that proxies ask about small, although their paths vary without limit.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::Verdict;
@@ -26,21 +26,29 @@ pub(crate) fn sample(known: &mut BTreeSet<ProxiedRequest>, more: &BTreeSet<Proxi
             continue;
         }
         known.insert(request.clone());
-        if known.len() > MAX_REQUESTS {
-            let neighbors = known.iter().zip(known.iter().skip(1));
-            let closest =
-                neighbors.max_by_key(|(one, next)| likeness(one, next)).map(|(_, next)| next.clone());
-            known.retain(|request| Some(request) != closest.as_ref());
+        if known.len() > MAX_REQUESTS
+            && let Some(common) = most_common(known).cloned()
+        {
+            known.remove(&common);
         }
     }
 }
 
-/// Returns the number of leading path segments that two requests with one method share.
-fn likeness(one: &ProxiedRequest, other: &ProxiedRequest) -> usize {
-    shape(one)
-        .zip(shape(other))
-        .take_while(|(left, right)| one.method == other.method && left == right)
-        .count()
+/// Returns one of the requests under the longest path that most of them share.
+fn most_common(requests: &BTreeSet<ProxiedRequest>) -> Option<&ProxiedRequest> {
+    let mut group = Vec::from_iter(requests);
+    for depth in 0.. {
+        let mut branches: BTreeMap<_, Vec<&ProxiedRequest>> = BTreeMap::new();
+        for request in &group {
+            branches.entry((&request.method, shape(request).nth(depth))).or_default().push(request);
+        }
+        let largest = branches.into_values().max_by_key(Vec::len)?;
+        if largest.len() == 1 || depth > 1 && largest.len() * 2 < group.len() {
+            break;
+        }
+        group = largest;
+    }
+    group.pop()
 }
 
 /// Returns the segments of a request's path, with `*` for each that is probably an ID. Names such as `v2` or `ec2` are not.

@@ -15,7 +15,7 @@ use crate::engine::{Engine, Key};
 use crate::explain::{DEFAULT_CLIENT_PORT, Enforcer, Flow, Hidden, Step};
 use crate::form::{Endpoint, Kind, PolicyId, TCP};
 use crate::mesh::route::pod_at;
-use crate::mesh::{Addressing, Journey, Route, Transport};
+use crate::mesh::{Addressing, Journey, Route, Transport, waypoint};
 
 /// Maximum number of ports that a printed rule lists.
 const MAX_PORTS: usize = 100;
@@ -80,6 +80,10 @@ impl TunnelFindings {
         };
         let (client, server) = ends(class.representative.group);
         let Some(flow) = groups.address_pair(client, server, 0).map(flow_of) else { return };
+        // A waypoint connects only on behalf of the other pods.
+        if pod_at(engine, flow.client).is_some_and(|(_, pod)| waypoint::is_waypoint_pod(&pod.labels)) {
+            return;
+        }
         let journey = Journey::new(engine, Addressing::AnyService, None);
         let Some(route) = journey.route(&flow) else { return };
         if route.waypoint.is_none() && route.transport != Transport::Tunnel {

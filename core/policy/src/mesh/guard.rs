@@ -202,18 +202,26 @@ impl<'a> Builder<'a> {
             pods_only: true,
             ..PeerMatch::default()
         };
-        let view = |policy: &Policy, rule: &Rule| {
-            let is_whole = covers_all_ports(rule);
-            let is_visible = |peer: &PeerMatch| {
-                let mut selectors = peer.selector.iter().chain(&peer.not_selector).peekable();
-                match direction {
-                    _ if tells_pods_apart(pools, peer) => false,
-                    _ if selectors.peek().is_none() => true,
-                    Direction::Ingress => is_local && is_whole && is_for_namespaces(&policy.selector),
-                    Direction::Egress => is_local && selectors.all(is_for_namespaces),
+        let is_visible = |policy: &Policy, rule: &Rule, peer: &PeerMatch| {
+            let mut selectors = peer.selector.iter().chain(&peer.not_selector).peekable();
+            match direction {
+                _ if tells_pods_apart(pools, peer) => false,
+                _ if selectors.peek().is_none() => true,
+                Direction::Ingress => {
+                    is_local && covers_all_ports(rule) && is_for_namespaces(&policy.selector)
                 }
-            };
-            let is_whole = is_whole || is_plain;
+                Direction::Egress => is_local && selectors.all(is_for_namespaces),
+            }
+        };
+        if self
+            .rules()
+            .all(|(policy, rule)| rule.peers.iter().flatten().all(|peer| is_visible(policy, rule, peer)))
+        {
+            return;
+        }
+        let view = |policy: &Policy, rule: &Rule| {
+            let is_visible = |peer: &PeerMatch| is_visible(policy, rule, peer);
+            let is_whole = covers_all_ports(rule) || is_plain;
             let peers = rule.peers.as_deref().unwrap_or_default();
             if peers.iter().all(is_visible) {
                 // The guards for ports take care of a Deny rule for some ports.

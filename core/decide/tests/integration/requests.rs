@@ -488,3 +488,20 @@ fn lookups_of_ztunnel_count_for_the_pods_with_rules_by_name() {
     };
     assert_eq!(["10.244.1.20", "10.244.1.21"].map(is_shared), [true, false]);
 }
+
+#[test]
+fn explain_says_how_to_reach_a_pod_through_its_waypoint() {
+    let party = |address: &str| Party::Address(address.parse().unwrap());
+    let input = Explain {
+        source: party(FRONTEND),
+        destination: party(BEHIND),
+        port: 15008,
+        protocol: ProtocolNumber::TCP,
+        family: None,
+        source_port: None,
+        icmp: None,
+        http: None,
+    };
+    let explanation = query::explain(&with_sockets(shop(MESH)), &input, &StubRoutes::default()).unwrap();
+    assert!(explanation.reason.contains("tunnels must come from its waypoint"), "{}", explanation.reason);
+}

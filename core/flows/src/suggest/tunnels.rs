@@ -26,8 +26,8 @@ pub fn port_restrictions(edges: &[&Edge]) -> BTreeMap<WorkloadName, Option<Strin
             if ports.is_empty() {
                 return None;
             }
-            let rules = [(DeniedPorts::AllBut(ports), ["*".to_owned()].into())].into();
-            port_restriction((&workload.0, &workload.1), &server.labels, &rules)
+            let rules = [(DeniedPorts::AllBut(ports), BTreeSet::new())].into();
+            port_restriction((&workload.0, &workload.1), &server.labels, &rules, &BTreeSet::new())
         });
     }
     all

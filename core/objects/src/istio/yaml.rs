@@ -10,6 +10,7 @@ use super::{PROVIDER, TRUST_DOMAIN};
 /// The ports that a rule denies. Istio has no port ranges.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeniedPorts {
+    All,
     Only(BTreeSet<u16>),
     AllBut(BTreeSet<u16>),
 }
@@ -20,11 +21,12 @@ pub fn principal(namespace: &str, account: &str) -> String {
 }
 
 /// Returns a DENY policy for a workload, with one rule for each set of ports and its clients' principals. Returns `None` if no
-/// label can select the workload.
+/// label can select the workload. A rule for most of the `known` principals also covers all that are added later.
 pub fn port_restriction(
     (namespace, workload): (&str, &str),
     labels: &BTreeMap<String, String>,
     rules: &BTreeMap<DeniedPorts, BTreeSet<String>>,
+    known: &BTreeSet<String>,
 ) -> Option<String> {
     // Istio does not see the labels that Tartan assumes, and its own ones change.
     let mut labels = labels.clone();
@@ -35,12 +37,21 @@ pub fn port_restriction(
     let mut text = header(namespace, &format!("{}-ports", workload.to_ascii_lowercase().replace('_', "-")));
     text += &format!("  selector: {{matchLabels: {}}}\n  action: DENY\n  rules:\n", json!(labels));
     for (ports, principals) in rules {
+        let others = Vec::from_iter(known.difference(principals));
+        let source = match others.len() {
+            0 => r#"principals: ["*"]"#.to_owned(),
+            count if count < principals.len() => {
+                format!(r#"principals: ["*"], notPrincipals: {}"#, json!(others))
+            }
+            _ => format!("principals: {}", json!(principals)),
+        };
+        text += &format!("  - from: [{{source: {{{source}}}}}]\n");
         let (key, ports) = match ports {
+            DeniedPorts::All => continue,
             DeniedPorts::Only(ports) => ("ports", ports),
             DeniedPorts::AllBut(ports) => ("notPorts", ports),
         };
         let ports = Value::from_iter(ports.iter().map(u16::to_string));
-        text += &format!("  - from: [{{source: {{principals: {}}}}}]\n", json!(principals));
         text += &format!("    to: [{{operation: {{{key}: {ports}}}}}]\n");
     }
     Some(text)

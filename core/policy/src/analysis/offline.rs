@@ -231,6 +231,9 @@ impl OfflineCluster {
 
     /// Returns the reason why a cluster could give a connection another verdict than [`OfflineCluster::explain`], if any.
     pub fn doubt(&self, asked: &Explain) -> Option<String> {
+        if self.is_service(&asked.destination) {
+            return Some("the server is a Service; name one of its pods, or test it in the cluster".into());
+        }
         let (client, server) = self.ends(asked).ok()?;
         let Explanation { verdict, decisive, .. } = explain(&self.book, asked, (client, server));
         let flow = Flow::from_query(asked, client, server);
@@ -280,6 +283,25 @@ impl OfflineCluster {
             "the verdict depends on the address of {pod}, which is unknown; add status.podIPs to the Pod, as in the output of \
              kubectl get pods -o yaml"
         ))
+    }
+
+    /// Returns true for the address or the DNS name of a Service.
+    fn is_service(&self, server: &PartyRef) -> bool {
+        let mut services = self.book.objects().filter_map(|object| match object.as_ref() {
+            PolicyObject::Service(service) => Some(service),
+            _ => None,
+        });
+        match server {
+            PartyRef::Address(address) => services.any(|service| service.spec.addresses.contains(address)),
+            PartyRef::Name(name) => {
+                let short = name.as_str().split(".svc.").next().unwrap_or_default();
+                let full_name =
+                    short.split_once('.').map(|(service, namespace)| format!("{namespace}/{service}"));
+                [".svc", ".svc.cluster.local"].iter().any(|zone| name.as_str().ends_with(zone))
+                    || services.any(|service| Some(service.metadata.full_name()) == full_name)
+            }
+            PartyRef::Pod(_) | PartyRef::Node(_) => false,
+        }
     }
 
     /// Returns true if a connection's port is a failsafe port by default, or in any FelixConfiguration.

@@ -14,6 +14,8 @@ use super::groups::Groups;
 use crate::engine::{Engine, Key};
 use crate::explain::{DEFAULT_CLIENT_PORT, Enforcer, Flow, Hidden, Step};
 use crate::form::{Endpoint, Kind, PolicyId, TCP};
+use crate::mesh::ports::lists_other_ports;
+use crate::mesh::role::Member;
 use crate::mesh::route::pod_at;
 use crate::mesh::{Addressing, Journey, Route, Transport, waypoint};
 
@@ -56,6 +58,8 @@ struct Restriction {
 pub(super) struct TunnelFindings {
     affected: BTreeMap<(PolicyId, Problem), Affected>,
     restrictions: BTreeMap<Workload, Restriction>,
+    /// The principals of all pods that open tunnels for themselves.
+    clients: BTreeSet<String>,
     /// Without `serviceMesh`, the agents read none of the policies that would solve the problems.
     lacks_setting: bool,
 }
@@ -80,8 +84,10 @@ impl TunnelFindings {
         };
         let (client, server) = ends(class.representative.group);
         let Some(flow) = groups.address_pair(client, server, 0).map(flow_of) else { return };
-        // A waypoint connects only on behalf of the other pods.
-        if pod_at(engine, flow.client).is_some_and(|(_, pod)| waypoint::is_waypoint_pod(&pod.labels)) {
+        // A waypoint only carries the connections of the other pods.
+        let is_waypoint =
+            |end| pod_at(engine, end).is_some_and(|(_, pod)| waypoint::is_waypoint_pod(&pod.labels));
+        if is_waypoint(flow.client) || is_waypoint(flow.server) {
             return;
         }
         let journey = Journey::new(engine, Addressing::AnyService, None);
@@ -104,11 +110,20 @@ impl TunnelFindings {
                 problems.extend(written.decisive.map(|step| (step.policy, Problem::Open)));
             }
         }
-        // Policies that allow only the tunnel leave the ports to Istio on purpose.
+        // A policy that allows only the tunnel leaves the ports to Istio on purpose.
         let own_hop =
             if direction == Direction::Egress { route.first_hop(&flow) } else { route.last_hop(&flow) };
-        if problems.is_empty() || !allows_some && journey.naming_rule(&own_hop, direction).is_some() {
+        let opening = journey.naming_rule(&own_hop, direction).and_then(|step| engine.policy(&step.policy));
+        let is_intended = opening
+            .is_some_and(|policy| !policy.rules(direction).unwrap_or_default().iter().any(lists_other_ports));
+        if problems.is_empty() || !allows_some && is_intended {
             return;
+        }
+        if self.clients.is_empty() {
+            let is_client =
+                |pod: &&Endpoint| !matches!(engine.mesh_role(pod).member, Member::None | Member::Waypoint);
+            self.clients =
+                engine.pods().map(|(_, pod)| pod).filter(is_client).filter_map(principal).collect();
         }
         self.lacks_setting = !engine.has_service_mesh();
         let ports = denied_ports(&denied).filter(|_| route.waypoint.is_none());
@@ -153,7 +168,7 @@ impl TunnelFindings {
             let mut fixes = Vec::from_iter(asking);
             for workload @ (namespace, name) in &servers {
                 let Some(Restriction { labels, rules }) = self.restrictions.get(workload) else { continue };
-                fixes.extend(yaml::port_restriction((namespace, name), labels, rules));
+                fixes.extend(yaml::port_restriction((namespace, name), labels, rules, &self.clients));
             }
             let servers = Names::first(
                 MAX_LISTED,
@@ -229,5 +244,8 @@ fn denied_ports(ranges: &[(u16, u16)]) -> Option<DeniedPorts> {
         let ports = (1..=u16::MAX).filter(|port| *port != HBONE && is_denied(port) == denied);
         Some(BTreeSet::from_iter(ports.take(MAX_PORTS + 1))).filter(|it| (1..=MAX_PORTS).contains(&it.len()))
     };
+    if (1..=u16::MAX).all(|port| port == HBONE || is_denied(&port)) {
+        return Some(DeniedPorts::All);
+    }
     list(true).map(DeniedPorts::Only).or_else(|| list(false).map(DeniedPorts::AllBut))
 }

@@ -2,11 +2,11 @@
 
 use super::guard::Guard;
 use super::pod_policies::PodPolicies;
-use super::ports::{covers_all_ports, covers_tcp, names_tunnel, tunnels};
+use super::ports::{covers_all_ports, lists_other_ports, names_tunnel};
 use super::role::Member;
 use crate::engine::{Engine, Key};
 use crate::explain::Hidden;
-use crate::form::{Direction, Endpoint, PolicyId, Rule};
+use crate::form::{Direction, Endpoint, PolicyId};
 use crate::index::Slot;
 
 pub(crate) const WITHOUT_PORTS: &str = "a rule with HTTP conditions and without ports allows nothing for a pod with its own Envoy; \
@@ -43,8 +43,6 @@ pub(crate) fn of_pod<K: Key>(engine: &Engine<K>, pod: (Slot, &Endpoint)) -> Vec<
             }
         }
     }
-    let lists_other_ports =
-        |rule: &Rule| covers_tcp(rule) && !covers_all_ports(rule) && rule.traffic != Some(vec![tunnels()]);
     for policy in own.network() {
         let rules = policy.ingress.as_deref().unwrap_or_default();
         if rules.iter().any(names_tunnel) && rules.iter().any(lists_other_ports) {

@@ -27,6 +27,11 @@ pub(crate) fn names_tunnel(rule: &Rule) -> bool {
     rule.action == Action::Allow && rule.traffic.iter().flatten().any(is_named)
 }
 
+/// Returns true if the rule applies to particular TCP ports, and not only to the tunnel's.
+pub(crate) fn lists_other_ports(rule: &Rule) -> bool {
+    covers_tcp(rule) && !covers_all_ports(rule) && rule.traffic != Some(vec![tunnels()])
+}
+
 /// Returns true if the rule matches some TCP connections.
 pub(crate) fn covers_tcp(rule: &Rule) -> bool {
     let has_tcp = |all: &Vec<Traffic>| all.iter().any(|traffic| traffic.protocol == TCP);

@@ -2,7 +2,8 @@
 
 use proptest::prelude::*;
 use proptest::sample::select;
-use tartan_model::Verdict;
+use tartan_api::explain::{Explain, Party};
+use tartan_model::{ProtocolNumber, Verdict};
 use tartan_objects::object::parse;
 use tartan_policy::PolicyWarning;
 use tartan_policy::analysis::{Finding, OfflineCluster, lint};
@@ -155,4 +156,44 @@ fn lint_finds_a_rule_for_the_waypoint_that_opens_the_pods_beyond_it() {
         found.iter().any(|it| it.code == "TunnelOpensPorts" && it.fixes.concat().contains("CUSTOM")),
         "{found:?}"
     );
+}
+
+/// Istio's manual advises a rule for the tunnel from everywhere.
+#[test]
+fn the_printed_policy_shuts_out_clients_that_may_only_open_the_tunnel() {
+    let rules = "[{from: [{podSelector: {matchLabels: {app: frontend}}}], ports: [{port: 8080}]}, {ports: [{port: 15008}]}]";
+    let spec = format!("{{podSelector: {{matchLabels: {{app: web}}}}, ingress: {rules}}}");
+    let fixes = String::from_iter(
+        findings(&manifests(&[["kubernetes", "amb", &spec]], true)).into_iter().flat_map(|it| it.fixes),
+    );
+    let for_others =
+        r#"[{source: {principals: ["*"], notPrincipals: ["cluster.local/ns/amb/sa/frontend"]}}]"#;
+    let rule = fixes.split("  - from: ").find(|rule| rule.starts_with(for_others));
+    assert!(rule.is_some_and(|rule| !rule.contains("to:")), "{fixes}");
+}
+
+#[test]
+fn files_do_not_decide_a_connection_to_a_service() {
+    let text = manifests(&[], false);
+    let site = OfflineCluster::new(&parse("test.yaml", &text).unwrap());
+    let address = text.split("clusterIP\": \"").nth(1).unwrap().split('"').next().unwrap();
+    for (server, expected) in [
+        (address, true),
+        ("web.amb", true),
+        ("web.amb.svc.k8s.example", true),
+        ("db.x.svc.cluster.local", true),
+        ("example.com", false),
+    ] {
+        let asked = Explain {
+            source: "amb/frontend".parse().unwrap(),
+            destination: server.parse().map_or_else(|_| Party::Name(server.parse().unwrap()), Party::Address),
+            port: 80,
+            protocol: ProtocolNumber::TCP,
+            family: None,
+            source_port: None,
+            icmp: None,
+            http: None,
+        };
+        assert_eq!(site.doubt(&asked).is_some(), expected, "{server}");
+    }
 }

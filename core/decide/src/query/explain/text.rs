@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use tartan_api::explain::{Explanation, Layer, Step};
 use tartan_model::{Direction, Verdict};
+use tartan_objects::istio::PROXY_PORTS;
 use tartan_policy::explain::{self as compiler, Flow};
 use tartan_policy::form::{Action, Kind};
 use tartan_policy::request::Certificate;
@@ -157,7 +158,18 @@ fn reason(
         );
     }
     let is_by_istio = step.hop.is_some_and(|hop| hop.by == compiler::Enforcer::Istio);
+    let is_proxy_port = step.hop.is_some_and(|hop| PROXY_PORTS.contains(&hop.flow.port));
     match (step.rule, explanation.verdict) {
+        (Some(_), Verdict::Allow) if is_by_istio && is_proxy_port => {
+            format!("{policy} does not apply to the ports of Istio's proxy")
+        }
+        (Some(_), Verdict::Allow) if step.policy.kind == Kind::Waypoint => {
+            format!("the waypoint asks the agent, and no policy denies this {traffic}")
+        }
+        (Some(_), Verdict::Deny) if step.policy.kind == Kind::Waypoint => format!(
+            "HTTP rules restrict {traffic}, so tunnels must come from its waypoint; for gateways, label the Service \
+             istio.io/ingress-use-waypoint=true, and for pod addresses, label the waypoint istio.io/waypoint-for=all"
+        ),
         (Some(rule), Verdict::Allow) if step.action == Some(Action::Pass) && !is_by_istio => {
             format!(
                 "{policy}, rule {rule}, passes this {traffic} to the next tier, and no later tier denies it"

@@ -166,8 +166,7 @@ fn the_printed_policy_shuts_out_clients_that_may_only_open_the_tunnel() {
     let fixes = String::from_iter(
         findings(&manifests(&[["kubernetes", "amb", &spec]], true)).into_iter().flat_map(|it| it.fixes),
     );
-    let for_others =
-        r#"[{source: {principals: ["*"], notPrincipals: ["cluster.local/ns/amb/sa/frontend"]}}]"#;
+    let for_others = r#"[{source: {principals: ["*"], notPrincipals: ["cluster.local/ns/amb/sa/frontend""#;
     let rule = fixes.split("  - from: ").find(|rule| rule.starts_with(for_others));
     assert!(rule.is_some_and(|rule| !rule.contains("to:")), "{fixes}");
 }

@@ -117,6 +117,6 @@ fn assert_logged_and_suggested(mesh: &ServiceMesh) {
         let run = mesh.lab.verb("n2", &["plan", "--check-observed", "-f", file.to_str().unwrap()]);
         assert_eq!(run.code == 1, breaks, "{run:?}");
     }
-    let suggested = mesh.lab.verb("n2", &["policy", "suggest", "--workload", "shop/frontend"]).stdout;
+    let suggested = mesh.lab.verb_for_all_nodes(&["policy", "suggest", "--workload", "shop/frontend"]).stdout;
     assert!(suggested.contains("port: 8080"), "{suggested}");
 }

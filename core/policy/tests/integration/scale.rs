@@ -11,11 +11,15 @@ use tartan_policy::Rulebook;
 #[test]
 fn adding_an_endpoint_is_fast_with_thousands_of_selectors() {
     let mut engine = filled_engine(1000, 5000);
-    let start = Instant::now();
+    let mut times = Vec::new();
     for number in 1000..1100 {
+        let start = Instant::now();
         engine.set_endpoint(&number, Some(endpoint(number, false)));
+        times.push(start.elapsed());
     }
-    let each = start.elapsed() / 100;
+    // Unlike the mean, the median leaves out the time in which other processes had the processor.
+    times.sort_unstable();
+    let each = times[times.len() / 2];
     // Testing all 5,000 selectors would take several milliseconds.
     assert!(each < Duration::from_millis(1), "{each:?}");
 }

@@ -407,7 +407,7 @@ pub struct Sum {
     /// The [other names](Party::other_names) that the server had in any of the connections.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub other_names: BTreeSet<DomainName>,
-    /// A sample of the [requests](Party::requests), if the sum is about those.
+    /// A sample of the [requests](Party::requests) in this sum. Empty for a sum of connections.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub requests: BTreeSet<ProxiedRequest>,
     pub totals: Totals,

@@ -88,7 +88,7 @@ pub struct FlowStore {
     denied: History,
     /// The position of each denied connection's latest record. Positions include the records that were already evicted.
     denied_index: HashMap<(u8, [SocketAddr; 2]), usize>,
-    /// The same for requests and their servers, in the history that their verdict belongs to.
+    /// The position of the latest record of each request and server, in the finished or the denied history.
     request_index: HashMap<(Asked, SocketAddr), usize>,
 }
 

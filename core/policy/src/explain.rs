@@ -57,7 +57,7 @@ pub struct Step {
     pub hop: Option<Hop>,
 }
 
-/// What Istio's tunnel hides from the kernel.
+/// The part of a connection that the kernel cannot see in Istio's tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hidden {
     /// The port inside the tunnel. This is one of those that are denied.
@@ -87,7 +87,7 @@ pub enum Enforcer {
 pub(crate) enum Scope {
     /// All that the kernel enforces.
     Kernel,
-    /// The same without those that Istio enforces too.
+    /// The policies of the kernel, except the AuthorizationPolicies that Istio also enforces.
     Network,
 }
 

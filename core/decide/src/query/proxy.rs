@@ -159,7 +159,7 @@ fn answer_waypoint(
     let rulebook = world.policy.rulebook();
     let is_pod = !addresses::pods_at(world, question.server.ip()).is_empty();
     let backends = if is_pod { None } else { rulebook.service_backends(question.server) };
-    // An unknown address may be that of a new Service or pod, or a route may lead from it to any pod of the waypoint.
+    // An unknown address could lead to any pod behind the waypoint, so fail closed if a policy protects one of them.
     if !is_pod
         && backends.is_none()
         && !is_service_entry(question.server.ip())

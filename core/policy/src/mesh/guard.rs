@@ -112,7 +112,7 @@ impl Guard {
     }
 }
 
-/// How a rule applies to what a guard is about, and the peers to which it then applies.
+/// A rule's coverage of the hidden port or peer, and the peers that its copy in the guard matches.
 type View = (Coverage, Option<Vec<PeerMatch>>);
 
 struct Builder<'a> {

@@ -60,7 +60,7 @@ pub(crate) enum Coverage {
 /// The named ports by which a rule's server ports are resolved.
 pub(crate) struct ServerPorts {
     pub(crate) named: Vec<NamedPort>,
-    /// False if the ports are those of any pod, so that a given server may lack some of them.
+    /// True if `named` lists one server's ports. False if it lists the ports of all pods.
     pub(crate) is_exact: bool,
 }
 

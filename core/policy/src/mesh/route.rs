@@ -12,7 +12,7 @@ use crate::flow::Flow;
 use crate::form::{Endpoint, TCP};
 use crate::index::Slot;
 
-/// What the client has connected to, which decides how a service mesh carries the connection.
+/// The kind of address that the client connects to. It decides how a service mesh carries the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Addressing {
     /// The flow describes packets as they are on the network. Only the kernel's rules are evaluated.

@@ -55,7 +55,7 @@ pub(super) struct Trace {
     /// The connection as it was before its destination was translated.
     pub(super) pre_dnat: Option<Flow>,
     pub(super) entry: Option<ServiceEntry>,
-    /// What the client connects to, if that is a Service.
+    /// The Service that the client connects to, if any.
     pub(super) service: Option<Addressing>,
     pub(super) outcome: Outcome,
     /// The names by which rules match the server.

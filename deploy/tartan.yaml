@@ -45,6 +45,13 @@ rules:
 - apiGroups: [security.istio.io]
   resources: [authorizationpolicies]
   verbs: [get, list, watch]
+# To know where Istio's waypoints forward requests to.
+- apiGroups: [networking.istio.io]
+  resources: [serviceentries, virtualservices, workloadentries]
+  verbs: [get, list, watch]
+- apiGroups: [gateway.networking.k8s.io]
+  resources: [grpcroutes, httproutes, tcproutes, tlsroutes]
+  verbs: [get, list, watch]
 - apiGroups: [projectcalico.org, crd.projectcalico.org]
   resources:
   - bgpconfigurations

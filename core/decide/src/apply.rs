@@ -108,6 +108,10 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             world.policy.set_service_backends(&service, backends);
             Effects::default()
         }
+        Update::MeshRoute(key, route) => {
+            world.policy.set_mesh_route(&key, route);
+            Effects::default()
+        }
         Update::Epoch(epoch) => {
             world.policy.restore_epoch(epoch);
             Effects::default()

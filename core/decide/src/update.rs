@@ -12,6 +12,7 @@ use tartan_model::{
 };
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::istio::routes::{MeshRoute, RouteKey};
 use tartan_objects::label::Labels;
 use tartan_objects::meta::ObjectMeta;
 use tartan_objects::network::{Network, NetworkError};
@@ -95,6 +96,8 @@ pub enum Update {
     PolicyObject(PolicyObjectKind, ObjectName, Option<Arc<PolicyObject>>),
     /// The backends of a Service that policy rules refer to, or `None` if they are no longer known.
     ServiceBackends(ObjectName, Option<Vec<Backend>>),
+    /// A route or an entry of Istio, which may lead a waypoint to further servers.
+    MeshRoute(RouteKey, Option<Arc<MeshRoute>>),
     /// A policy epoch from before a restart, restored from the journal. See [`Record::Epoch`].
     Epoch(u64),
     /// The owner of the socket through which a pod's proxy sends authorization requests: `Some(true)` for this agent,

@@ -1,6 +1,7 @@
-//! Istio's labels, ports and identities for pods and their proxies, and its AuthorizationPolicy.
+//! Istio's labels, ports and identities for pods and their proxies, its AuthorizationPolicy, and its routes.
 
 mod authorization;
+pub mod routes;
 pub mod yaml;
 
 use tartan_model::ObjectName;
@@ -52,11 +53,16 @@ pub fn spiffe_account(uri: &str, domain: &str) -> Option<ObjectName> {
     Some(ObjectName { namespace: Some(namespace.parse().ok()?), name: account.parse().ok()? })
 }
 
+/// Returns true if the labels mark the pod as an instance of a waypoint proxy.
+pub fn is_waypoint(labels: &Labels) -> bool {
+    let (key, controller) = MANAGED;
+    labels.get(key).is_some_and(|value| value.as_str() == controller)
+}
+
 /// Returns true if the labels mark a waypoint's pod, or a pod whose proxy checks requests with the agent.
 pub fn has_proxy(labels: &Labels) -> bool {
     let is = |key: &str, value: &str| labels.get(key).is_some_and(|found| found.as_str() == value);
-    let (key, controller) = MANAGED;
-    let is_of_waypoint = is(key, controller) && labels.contains_key(GATEWAY_NAME);
+    let is_of_waypoint = is_waypoint(labels) && labels.contains_key(GATEWAY_NAME);
     is_of_waypoint || PROXIES.iter().any(|proxy| is(PROXY_LABEL, proxy))
 }
 

@@ -64,6 +64,8 @@ pub enum Hidden {
     Port(u16),
     /// The pod beyond a waypoint.
     Peer,
+    /// A server outside the cluster, to which a waypoint may forward on this port.
+    Exit(u16),
 }
 
 /// The place at which a step was evaluated.
@@ -229,6 +231,11 @@ impl Explanation {
             steps: Vec::new(),
             allowed_requests: Vec::new(),
         }
+    }
+
+    pub(crate) fn denied(step: Step) -> Explanation {
+        let steps = vec![step.clone()];
+        Explanation { verdict: Verdict::Deny, decisive: Some(step), steps, allowed_requests: Vec::new() }
     }
 
     /// Appends the result of the next evaluation on the connection's path, unless the connection is already denied.

@@ -5,6 +5,9 @@
 
 pub(crate) mod asking;
 pub(crate) mod authorization;
+pub(crate) mod detour;
+pub(crate) mod detour_journey;
+pub(crate) mod exit;
 pub(crate) mod guard;
 pub(crate) mod hazards;
 pub(crate) mod journey;
@@ -14,6 +17,7 @@ pub(crate) mod ports;
 pub(crate) mod restoring;
 pub(crate) mod role;
 pub(crate) mod route;
+pub(crate) mod routing;
 pub(crate) mod waypoint;
 
 pub use journey::Journey;

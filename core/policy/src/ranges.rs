@@ -7,7 +7,7 @@ use std::iter::successors;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use tartan_model::{Cidr, Family};
+use tartan_model::{Cidr, Family, NameMatch};
 
 /// A value that can bound a range: a port or an IP address. The last IPv4 address has no successor, so ranges never
 /// span address families.
@@ -120,6 +120,11 @@ impl AddressRanges {
     pub(crate) fn of(nets: impl IntoIterator<Item = Cidr>) -> AddressRanges {
         let ranges = nets.into_iter().map(|net| (net.first(), net.last())).collect();
         AddressRanges(merge_ranges(ranges).into())
+    }
+
+    /// Returns the addresses to which a rule by name is restricted.
+    pub(crate) fn of_name(names: &NameMatch) -> AddressRanges {
+        AddressRanges(names.ranges.clone())
     }
 
     /// Returns all IPv4 and IPv6 addresses.

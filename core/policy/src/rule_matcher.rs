@@ -105,10 +105,19 @@ impl<'a, K: Key> RuleMatcher<'a, K> {
     pub(crate) fn matches_connection(&self, rule: &Rule) -> bool {
         let any_peer = [PeerMatch::default()];
         let remotes = rule.peers.as_deref().unwrap_or(&any_peer);
+        self.matches_own_end(rule)
+            && remotes.iter().any(|remote| self.matches_peer(remote) && self.matches_ports(rule, remote))
+    }
+
+    /// Returns true if the connection matches the rule, also ignoring the conditions on the peer.
+    pub(crate) fn matches_with_any_peer(&self, rule: &Rule) -> bool {
+        self.matches_own_end(rule) && self.matches_ports(rule, &PeerMatch::default())
+    }
+
+    fn matches_own_end(&self, rule: &Rule) -> bool {
         rule.family.is_none_or(|family| family == Family::of(self.flow.client))
             && rule.not_protocol != Some(self.flow.protocol)
             && rule.own.as_ref().is_none_or(|own| self.own.matches(own))
-            && remotes.iter().any(|remote| self.matches_peer(remote) && self.matches_ports(rule, remote))
     }
 
     /// Returns true if the peer meets a condition, by its address or by its name.

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use tartan_model::{DomainName, Name, ObjectName, PolicyName};
 use tartan_objects::calico::{RuleAction, StagedAction};
+use tartan_objects::istio::is_waypoint;
 use tartan_objects::label::Labels;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
@@ -25,6 +26,7 @@ use crate::form::{Direction, Endpoint, Kind, Policy, PolicyId, Tier, TierDefault
 use crate::labels::LabelMap;
 use crate::mesh::authorization;
 use crate::mesh::role::BoundService;
+use crate::mesh::routing::Routes;
 use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
 use crate::services::Services;
@@ -44,6 +46,9 @@ pub struct Rulebook<K> {
     objects: BTreeMap<(PolicyObjectKind, ObjectName), Arc<PolicyObject>>,
     network_policies: BTreeMap<PolicyName, Arc<NetworkPolicy>>,
     services: Services,
+    routes: Routes,
+    /// True if something other than the objects in `stale` may have changed where waypoints lead.
+    are_detours_stale: bool,
     /// Keys of the network sets that hold the backends of Services that rules refer to.
     backends: BTreeSet<SetKey<K>>,
     /// Keys of the network sets that hold the addresses of nodes.
@@ -83,6 +88,8 @@ impl<K> Default for Rulebook<K> {
             objects: BTreeMap::new(),
             network_policies: BTreeMap::new(),
             services: Services::default(),
+            routes: Routes::new(),
+            are_detours_stale: false,
             backends: BTreeSet::new(),
             nodes: BTreeSet::new(),
             hosts: BTreeMap::new(),
@@ -181,6 +188,7 @@ impl<K: Key> Rulebook<K> {
             let is_in_namespace = |set: &NetworkSet| set.namespace.as_ref() == Some(name);
             self.stale.names |=
                 self.engine.sets_if_any_has_names().iter().any(|(set, _)| is_in_namespace(set));
+            self.are_detours_stale = true;
             self.invalidation = CacheInvalidation::All;
         }
         self.engine.set_namespace(name, labels)
@@ -189,6 +197,7 @@ impl<K: Key> Rulebook<K> {
     /// Sets a service account's labels. None means that the ServiceAccount object does not exist.
     pub fn set_account(&mut self, namespace: &Name, name: &str, labels: Option<LabelMap>) -> Changes<K> {
         if self.engine.account(namespace, name) != labels.as_ref() {
+            self.are_detours_stale = true;
             self.invalidation = CacheInvalidation::All;
         }
         self.engine.set_account(namespace, name, labels)
@@ -210,6 +219,7 @@ impl<K: Key> Rulebook<K> {
         let before = self.engine.endpoint(key);
         if before != endpoint.as_ref() {
             let both = before.into_iter().chain(&endpoint);
+            self.are_detours_stale |= both.clone().any(|it| it.is_host() || is_waypoint(&it.labels));
             let addresses = both.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect();
             self.invalidation.extend(CacheInvalidation::Addresses(addresses));
         }
@@ -231,6 +241,7 @@ impl<K: Key> Rulebook<K> {
         for gone in std::mem::replace(&mut self.nodes, sets.keys().cloned().collect()) {
             sets.entry(gone).or_default();
         }
+        self.are_detours_stale = true;
         let mut changes = Changes::none();
         for (key, set) in sets {
             changes.extend(self.engine.set_network_set(&key, set));
@@ -250,6 +261,7 @@ impl<K: Key> Rulebook<K> {
         let mut changes = Changes::none();
         let mut stale = std::mem::take(&mut self.stale);
         if stale != Stale::default() {
+            self.are_detours_stale = true;
             self.invalidation = CacheInvalidation::All;
         }
         if stale.policies.iter().any(|id| id.kind == Kind::Object(PolicyObjectKind::AuthorizationPolicy)) {
@@ -281,6 +293,7 @@ impl<K: Key> Rulebook<K> {
         for (id, policy) in policies.iter().zip(translated) {
             self.engine.put_policy(id, policy);
         }
+        self.settle_detours();
         changes.extend(self.engine.settle());
         changes
     }

@@ -73,6 +73,14 @@ impl Services {
         self.pods(name).map(|(_, pods)| pods).into_iter().collect()
     }
 
+    pub(crate) fn get(&self, name: &ObjectName) -> Option<&ServiceSpec> {
+        self.objects.get(name)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&ObjectName, &ServiceSpec)> {
+        self.objects.iter()
+    }
+
     /// Returns the Services of a namespace.
     pub(crate) fn within<'a>(
         &'a self,

@@ -73,8 +73,8 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
         felix::warn_of_cluster(&agent);
         return Ok(rows);
     }
-    let Manifest { objects, documents, .. } = files::read_with_documents(&objects.files)?;
-    let site = OfflineCluster::new(&objects);
+    let Manifest { objects, routes, documents, .. } = files::read_with_documents(&objects.files)?;
+    let site = OfflineCluster::new(&objects).with_routes(&routes);
     empty_lists::warn(&documents);
     felix::warn(&site);
     let called = |policy: &PolicyId, rule| site.rule_name(policy, rule);
@@ -160,8 +160,8 @@ pub(crate) fn edges(
 ///
 /// # Errors
 /// Fails if the files lack a policy's tier, whose order decides verdicts.
-fn site(objects: &[Object]) -> Result<OfflineCluster, BadInput> {
-    with_all_tiers(OfflineCluster::new(objects))
+fn site(Manifest { objects, routes, .. }: &Manifest) -> Result<OfflineCluster, BadInput> {
+    with_all_tiers(OfflineCluster::new(objects).with_routes(routes))
 }
 
 fn with_all_tiers(site: OfflineCluster) -> Result<OfflineCluster, BadInput> {

@@ -40,15 +40,7 @@ pub(crate) fn read(paths: &[PathBuf], how: &ReadOptions) -> Result<Vec<Object>, 
 ///
 /// # Errors
 /// Fails if any file is invalid. The error covers all invalid files.
-pub(crate) fn read_offline(paths: &[PathBuf]) -> Result<Vec<Object>, BadInput> {
-    Ok(read_with_skipped(paths)?.objects)
-}
-
-/// Reads files as [`read_offline`] does, and also counts the skipped objects.
-///
-/// # Errors
-/// Fails if any file is invalid. The error covers all invalid files.
-pub(crate) fn read_with_skipped(paths: &[PathBuf]) -> Result<Manifest, BadInput> {
+pub(crate) fn read_offline(paths: &[PathBuf]) -> Result<Manifest, BadInput> {
     let how = ReadOptions { as_pods: true, ..ReadOptions::default() };
     read_all(paths, &how).map_err(|wrong| BadInput::File(wrong.join("\n")))
 }
@@ -84,7 +76,8 @@ fn read_all(paths: &[PathBuf], how: &ReadOptions) -> Result<Manifest, Vec<String
         for file in sources(path) {
             match file.and_then(|file| parse(&file, how)) {
                 Ok((name, manifest)) => {
-                    let count = manifest.objects.len().max(manifest.documents.len());
+                    let count =
+                        (manifest.objects.len() + manifest.routes.len()).max(manifest.documents.len());
                     found += count;
                     if !manifest.skipped.is_empty() {
                         let kinds = manifest::counted(&manifest.skipped);
@@ -111,6 +104,7 @@ fn read_all(paths: &[PathBuf], how: &ReadOptions) -> Result<Manifest, Vec<String
                         *all.skipped.entry(kind).or_default() += count;
                     }
                     all.objects.extend(manifest.objects);
+                    all.routes.extend(manifest.routes);
                     all.documents.extend(manifest.documents);
                 }
                 Err(reason) => wrong.push(reason),

@@ -8,6 +8,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use tartan_model::Name;
 use tartan_objects::calico::{self, Diagnostic};
+use tartan_objects::istio::routes::{MeshRoute, RouteKey, RouteKind};
 use tartan_objects::meta::Source;
 use tartan_objects::object::{self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind};
 
@@ -45,6 +46,8 @@ pub(crate) struct ReadOptions {
 #[derive(Debug, Default)]
 pub(crate) struct Manifest {
     pub(crate) objects: Vec<Object>,
+    /// Istio's routes and entries. Filled only if [`ReadOptions::as_pods`] is set.
+    pub(crate) routes: Vec<(RouteKey, MeshRoute)>,
     /// Number of skipped objects, by kind.
     pub(crate) skipped: BTreeMap<String, usize>,
     /// Warnings about keys that have no effect, each with its position and advice.
@@ -108,6 +111,7 @@ pub(crate) fn read(file: &str, text: &str, how: &ReadOptions) -> Result<Manifest
     }
     let may_be_empty = manifest.has_list || (how.in_folder && !how.strict);
     if manifest.objects.is_empty()
+        && manifest.routes.is_empty()
         && manifest.skipped.is_empty()
         && manifest.surveyed.is_empty()
         && !may_be_empty
@@ -208,6 +212,13 @@ impl Manifest {
                 listed_node::from_kubernetes(&part.text).map_err(|error| located(file, part, &error))?;
             self.objects.push(Object::Node(node).from_source(Some(Source::new(file, first))));
             return Ok(());
+        }
+        if let Some(kind) = RouteKind::of(version.unwrap_or_default(), kind).filter(|_| how.as_pods) {
+            let written = object::from_yaml(&part.text).map_err(|error| located(file, part, &error))?;
+            if let Some(route) = MeshRoute::read(kind, &written) {
+                self.routes.push(route);
+                return Ok(());
+            }
         }
         head.check_spelling(file, first)?;
         if !how.strict && head.is_foreign() {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tartan_model::{AttachmentKey, Cidr, Name, NodeId, ObjectName, PodName, PolicyName, ServiceAccountName};
 use tartan_objects::istio::has_proxy;
+use tartan_objects::istio::routes::{MeshRoute, RouteKey};
 use tartan_objects::label::texts;
 use tartan_objects::network::Network;
 use tartan_objects::object::{ObjectKind, PolicyObject, PolicyObjectKind};
@@ -208,6 +209,10 @@ impl PolicyState {
 
     pub(crate) fn set_service_backends(&mut self, service: &ObjectName, backends: Option<Vec<Backend>>) {
         self.rulebook.put_backends(service, backends);
+    }
+
+    pub(crate) fn set_mesh_route(&mut self, key: &RouteKey, route: Option<Arc<MeshRoute>>) {
+        self.rulebook.put_route(key, route);
     }
 
     /// Records which process listens on the authorization socket in a pod. See [`crate::Update::Authorizer`].

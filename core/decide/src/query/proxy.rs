@@ -138,14 +138,7 @@ fn answer_sidecar(world: &World, question: &ProxyQuestion, pod: &Endpoint) -> Pr
     }
     let rules =
         |flow: &Flow, certificate: &Certificate| world.policy.rulebook().request_rules(flow, certificate);
-    answer_with_rules(
-        world,
-        question,
-        &[question.server],
-        &question.principal,
-        rules,
-        AnswerLifetime::UntilEndpointsChange,
-    )
+    answer_with_rules(world, question, &question.principal, rules, AnswerLifetime::UntilEndpointsChange)
 }
 
 /// Answers a waypoint. The client identity that the waypoint forwards is trusted, because the waypoint has seen the
@@ -159,15 +152,13 @@ fn answer_waypoint(
     let rulebook = world.policy.rulebook();
     let is_pod = !addresses::pods_at(world, question.server.ip()).is_empty();
     let backends = if is_pod { None } else { rulebook.service_backends(question.server) };
+    let has_only_detour =
+        !is_pod && rulebook.has_detour(question.server) && !rulebook.has_backends(question.server);
     // An unknown address could lead to any pod behind the waypoint, so fail closed if a policy protects one of them.
-    if !is_pod
-        && backends.is_none()
-        && !is_service_entry(question.server.ip())
-        && rulebook.protects_users_of(waypoint)
-    {
+    if !is_pod && backends.is_none() && !has_only_detour && rulebook.protects_users_of(waypoint) {
         return ProxyAnswer::Unknown;
     }
-    let servers = backends.unwrap_or_else(|| vec![question.server]);
+    let servers = backends.unwrap_or_else(|| Vec::from_iter((!has_only_detour).then_some(question.server)));
     // Without a service mesh, policies ignore waypoints, so an answer cannot allow any additional traffic.
     let uses_waypoint =
         |pod: EndpointId| rulebook.waypoints(&pod).contains(waypoint) || !world.networks.has_service_mesh();
@@ -176,41 +167,30 @@ fn answer_waypoint(
     }
     let own = pod.addresses.iter().find(|own| own.is_ipv4() == question.client.is_ipv4());
     let Some(own) = own.or(pod.addresses.first()) else { return ProxyAnswer::Unknown };
-    let rules = |flow: &Flow, certificate: &Certificate| rulebook.waypoint_rules(flow, *own, certificate);
-    answer_with_rules(
-        world,
-        question,
-        &servers,
-        &question.forwarded_principal,
-        rules,
-        AnswerLifetime::UntilAnyChange,
-    )
+    let rules = |flow: &Flow, certificate: &Certificate| {
+        let mut rules = RequestRules::default();
+        for server in &servers {
+            let flow = Flow { server: server.ip(), port: server.port(), ..*flow };
+            rules.extend(rulebook.waypoint_rules(&flow, *own, certificate));
+        }
+        rules.extend(rulebook.detour_rules(flow, *own, certificate));
+        rules
+    };
+    answer_with_rules(world, question, &question.forwarded_principal, rules, AnswerLifetime::UntilAnyChange)
 }
 
-/// Returns true for the addresses that Istio assigns to ServiceEntries (`PILOT_IP_AUTOALLOCATE_IPV4_PREFIX` and its IPv6 twin).
-fn is_service_entry(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => matches!(address.octets(), [240, 240, ..]),
-        IpAddr::V6(address) => matches!(address.segments(), [0x2001, 2, 0, ..]),
-    }
-}
-
-/// Returns the combined request rules of these servers. A request is allowed only if every server allows it.
+/// Verifies the client's certificate, and answers with the rules for its connection.
 fn answer_with_rules(
     world: &World,
     question: &ProxyQuestion,
-    servers: &[SocketAddr],
     uri: &str,
     rules_of: impl Fn(&Flow, &Certificate) -> RequestRules,
     lifetime: AnswerLifetime,
 ) -> ProxyAnswer {
     let certificate = verify_certificate(world, question, uri);
-    let (client, client_port) = (question.client, question.client_port);
-    let mut rules = RequestRules::default();
-    for server in servers {
-        let flow = Flow { client, server: server.ip(), protocol: TCP, port: server.port(), client_port };
-        rules.extend(rules_of(&flow, certificate.as_ref().unwrap_or(&Certificate::None)));
-    }
+    let ProxyQuestion { client, client_port, server, .. } = *question;
+    let flow = Flow { client, server: server.ip(), protocol: TCP, port: server.port(), client_port };
+    let rules = rules_of(&flow, certificate.as_ref().unwrap_or(&Certificate::None));
     // A gateway passes on the certificates of other clusters' pods, which matters only if a policy applies.
     if let Some(account) = certificate.err().filter(|_| !rules.is_empty()) {
         return ProxyAnswer::OtherAccount { account: account.to_string() };

@@ -27,7 +27,7 @@ classify! {
         MarksAddresses, InSync, GossipsAt, StoreServers, StoreIsOpen, ServiceRanges, ClusterResolvers, UnmigratedNode,
         CalicoBlock, Resolvers, OwnLabels, Uplink, Nat, RouterLinks, Host, Sleeve, WireGuard, Unreachable, PodCidrs,
         Node, PathState, PeerEncryption, Network, Object, Policy, PolicyObject,
-        ServiceBackends, Authorizer, ReportsOwnPods, ServesNames, Namespace, Pod, ServiceAccount, RunningPod,
+        ServiceBackends, MeshRoute, Authorizer, ReportsOwnPods, ServesNames, Namespace, Pod, ServiceAccount, RunningPod,
         Endpoint, Endpoints, Block, ClaimLost, Returning, Returned, NotReturned, RestoredBlock, LeftCluster,
         CooldownEnded, Waiting, Reserving, StoresLoans, LendsAddresses, Lend, LoanEnded, Borrowed, Attach,
         Added, Described, Unhealthy, Role, HostPorts, MovedIntoContainer, Detach, InterfaceDown;

@@ -20,6 +20,7 @@ use tartan_objects::calico::AddressAnnotations;
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::istio::PROXY_LABEL;
+use tartan_objects::istio::routes::{MeshRoute, RouteKey, RouteKind, RouteRules};
 use tartan_objects::label::Labels;
 use tartan_objects::network::{ClusterNetwork, Network, VxlanDriver};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, parse};
@@ -536,6 +537,14 @@ fn node_updates() -> impl Strategy<Value = Update> {
             Update::ServiceBackends(
                 "default/s0".parse().unwrap(),
                 is_set.then(|| vec![Backend { address, protocol: 6, port: Some(80) }]),
+            ),
+            Update::MeshRoute(
+                RouteKey {
+                    namespace: "default".parse().unwrap(),
+                    kind: RouteKind::HttpRoute,
+                    name: "r".parse().unwrap(),
+                },
+                is_set.then(|| Arc::new(MeshRoute::Rules(RouteRules::default()))),
             ),
             Update::StoresLoans(7),
             Update::Returning(name(at), block),

@@ -12,6 +12,7 @@ use tartan_objects::calico::{
 use tartan_objects::core_v1::{self as written, Pod, PodObject};
 use tartan_objects::endpoint::{automatic_host_labels, built_in_node_labels, valid_labels};
 use tartan_objects::istio::has_proxy;
+use tartan_objects::istio::routes::{MeshRoute, RouteKey};
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::meta::{ObjectMeta, Source};
 use tartan_objects::network::{EgressToNode, Network};
@@ -176,6 +177,16 @@ impl OfflineCluster {
             site.book.sample_addresses().into_iter().filter(is_unused).map(sample).collect();
         site.parties.extend(samples);
         site
+    }
+
+    /// Adds the routes and entries of Istio.
+    #[must_use]
+    pub fn with_routes(mut self, routes: &[(RouteKey, MeshRoute)]) -> OfflineCluster {
+        for (key, route) in routes {
+            self.book.put_route(key, Some(Arc::new(route.clone())));
+        }
+        self.book.settle();
+        self
     }
 
     /// Turns network policy off for these pods, each named as `NAMESPACE/NAME`.
@@ -573,15 +584,14 @@ impl<'a> Nodes<'a> {
 
 fn explain(book: &Rulebook<String>, asked: &Explain, (client, server): (IpAddr, IpAddr)) -> Explanation {
     let flow = Flow::from_query(asked, client, server);
-    if let PartyRef::Name(name) = &asked.destination {
+    let request = asked.http.as_ref().map(NormalizedRequest::from);
+    let journey = Journey::new(book.engine(), book.addressing(asked, &flow), request);
+    if let PartyRef::Name(name) = &asked.destination
+        && journey.route(&flow).is_none_or(|route| route.waypoint.is_none())
+    {
         return book.explain_side(&flow, Direction::Egress, std::slice::from_ref(name));
     }
-    Journey::new(
-        book.engine(),
-        book.addressing(asked, &flow),
-        asked.http.as_ref().map(NormalizedRequest::from),
-    )
-    .explain(&flow)
+    journey.explain(&flow)
 }
 
 /// Returns the ranges of the IPPools for pods, and of the ClusterNetworks.

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use tartan_objects::istio::is_waypoint;
+
 use crate::Rulebook;
 use crate::engine::Key;
-use crate::mesh::waypoint::is_waypoint_pod;
 
 /// Returns the addresses of the endpoints that a new, changed or deleted policy selects. Returns `None` if the rules of one of
 /// the host endpoints may change.
@@ -23,7 +24,7 @@ pub fn changed_subjects<K: Key>(
         after.labels_of(slot).is_some_and(|labels| changed.iter().any(|it| labels.matches(&it.selector)))
     };
     // In Istio's mesh, a connection also depends on the policies of waypoints.
-    if !changed.is_empty() && after.pods().any(|(_, pod)| is_waypoint_pod(&pod.labels))
+    if !changed.is_empty() && after.pods().any(|(_, pod)| is_waypoint(&pod.labels))
         || !before.profiles().eq(after.profiles())
         || hosts.iter().filter_map(|key| after.with_slot(key)).any(is_selected)
     {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tartan_api::workload::{stable_labels, workload_name};
 use tartan_model::{Direction, Names, Verdict};
 use tartan_objects::istio::HBONE;
+use tartan_objects::istio::is_waypoint;
 use tartan_objects::istio::yaml::{self, DeniedPorts};
 use tartan_objects::label::texts;
 
@@ -17,7 +18,7 @@ use crate::form::{Endpoint, Kind, PolicyId, TCP};
 use crate::mesh::ports::lists_other_ports;
 use crate::mesh::role::Member;
 use crate::mesh::route::pod_at;
-use crate::mesh::{Addressing, Journey, Route, Transport, waypoint};
+use crate::mesh::{Addressing, Journey, Route, Transport};
 
 /// Maximum number of ports that a printed rule lists.
 const MAX_PORTS: usize = 100;
@@ -32,6 +33,7 @@ enum Problem {
     HidesPort,
     /// The tunnel is closed because a waypoint would bypass the denial of a pod.
     HidesPeer,
+    HidesExit,
     /// A rule that names the tunnel's port lets denied connections through.
     Open,
 }
@@ -85,8 +87,7 @@ impl TunnelFindings {
         let (client, server) = ends(class.representative.group);
         let Some(flow) = groups.address_pair(client, server, 0).map(flow_of) else { return };
         // A waypoint only carries the connections of the other pods.
-        let is_waypoint =
-            |end| pod_at(engine, end).is_some_and(|(_, pod)| waypoint::is_waypoint_pod(&pod.labels));
+        let is_waypoint = |end| pod_at(engine, end).is_some_and(|(_, pod)| is_waypoint(&pod.labels));
         if is_waypoint(flow.client) || is_waypoint(flow.server) {
             return;
         }
@@ -207,6 +208,13 @@ impl Problem {
                     "a waypoint hides the pods that it tells apart, which closes the way to {servers}; make the waypoint ask the agent"
                 ),
             ),
+            Problem::HidesExit => (
+                "TunnelClosed",
+                format!(
+                    "it denies servers outside the cluster to which a waypoint also forwards, which closes the way to {servers}; \
+                     make the waypoint ask the agent, or deny those servers to the waypoint too"
+                ),
+            ),
             Problem::Open => (
                 "TunnelOpensPorts",
                 format!(
@@ -224,6 +232,7 @@ fn obstacle(step: Step) -> Option<(PolicyId, Problem)> {
         None => Problem::Shut,
         Some(Hidden::Port(_)) => Problem::HidesPort,
         Some(Hidden::Peer) => Problem::HidesPeer,
+        Some(Hidden::Exit(_)) => Problem::HidesExit,
     };
     Some((step.policy, problem))
 }

@@ -12,6 +12,7 @@ use crate::Selector;
 use crate::form::{Direction, Endpoint, Policy, PolicyId};
 use crate::index::Slot;
 use crate::mesh::asking::AskingWaypoints;
+use crate::mesh::detour::Detours;
 use crate::mesh::guard::Guard;
 use crate::mesh::optimistic::with_optimistic_tiers;
 use crate::mesh::pod_policies::PodPolicies;
@@ -56,6 +57,20 @@ impl<K: Key> Engine<K> {
         &self.mesh.pools
     }
 
+    /// Sets where waypoints can lead. Takes effect at the next [`Engine::settle`].
+    pub(crate) fn set_detours(&mut self, detours: Detours) {
+        let has_exits = !self.mesh.detours.exits.is_empty() || !detours.exits.is_empty();
+        self.mesh.detours = detours;
+        // The guards for exits also depend on the addresses of network sets, so equal exits do not mean equal guards.
+        if self.update_shared_namespaces() || has_exits {
+            self.recompile_clients();
+        }
+    }
+
+    pub(crate) fn detours(&self) -> &Detours {
+        &self.mesh.detours
+    }
+
     /// Sets the labels by which a Service chooses its waypoint. Takes effect at the next [`Engine::settle`].
     pub(crate) fn set_bound_service(&mut self, name: &ObjectName, service: Option<BoundService>) {
         let Some(namespace) = &name.namespace else { return };
@@ -97,6 +112,7 @@ impl<K: Key> Engine<K> {
     pub(super) fn update_shared_namespaces(&mut self) -> bool {
         let mut shared = self.mesh.shared_by_services();
         shared.extend(self.namespaces.values().filter_map(|labels| labels.get(WAYPOINT_NAMESPACE).cloned()));
+        shared.extend(self.mesh.detours.shared.iter().cloned());
         shared.extend(self.shared_by_pods.keys().cloned());
         std::mem::replace(&mut self.shared_namespaces, shared) != self.shared_namespaces
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tartan_model::{Name, NameSet};
 
 use super::{Changes, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId, labels};
+use crate::Selector;
 use crate::form::{Direction, Endpoint, Policy, PolicyId, Rule, Stage, StageVerdict};
 use crate::index::Slot;
 use crate::labels::{EndpointLabels, LabelMap};
@@ -14,6 +15,7 @@ use crate::network_sets::{NetworkSet, SetsAtAddress};
 use crate::occupant::Occupant;
 use crate::peer_set::{PeerSetView, PodAtAddress};
 use crate::ports::PortNames;
+use crate::ranges::AddressRanges;
 
 impl<K: Key> Engine<K> {
     /// Returns a pod's identity for each direction. Both are `None` for a host endpoint. A pod on another node has an
@@ -64,6 +66,12 @@ impl<K: Key> Engine<K> {
         let has_names = self.sets.of_objects().any(|set| !set.domains.is_empty());
         let sets = has_names.then(|| self.sets.of_objects()).into_iter().flatten();
         sets.map(|set| (set, set.labels(&self.namespaces))).collect()
+    }
+
+    /// Returns the addresses of the network sets that match a selector. The selector does not have to be in the index.
+    pub(crate) fn addresses_of_sets(&self, selector: &Selector) -> AddressRanges {
+        let matched = self.sets.iter().filter(|set| set.labels(&self.namespaces).matches(selector));
+        AddressRanges::union(matched.map(|set| &set.addresses))
     }
 
     /// Returns the labels of a namespace, or `None` if the Namespace object is unknown.

@@ -95,6 +95,9 @@ impl Guard {
         };
         builder.guard_peers(local.clone(), true);
         builder.guard_peers(Selector::Not(Box::new(local)), false);
+        if direction == Direction::Egress && own.role.member != Member::Waypoint {
+            builder.guard_exits(engine, pod);
+        }
         builder.guards
     }
 
@@ -238,6 +241,21 @@ impl<'a> Builder<'a> {
             (Coverage::Maybe, knows_namespace.then(|| peers.iter().map(whole_namespaces).collect()))
         };
         self.keep(self.build(Hidden::Peer, Some(self.passing(vec![others])), view));
+    }
+
+    /// Adds a guard against the waypoints that lead to servers outside the cluster which the pod must not reach.
+    fn guard_exits<K: Key>(&mut self, engine: &Engine<K>, pod: (Slot, &Endpoint)) {
+        let mut rules = Vec::from_iter(self.exempt.iter().map(|rule| (rule.clone(), None)));
+        for (name, exits) in engine.detours().exits.iter().filter(|(name, _)| !engine.waypoint_asks(name)) {
+            let denial = exits.iter().find_map(|exit| exit.denials(engine, pod).into_iter().next());
+            if let Some(step) = denial {
+                let closing = self.passing(vec![pods_with(waypoint::instances(name))]);
+                rules.push((Rule { action: Action::Deny, ..closing }, Some(step)));
+            }
+        }
+        if rules.len() > self.exempt.len() {
+            self.guards.push(Guard { rules });
+        }
     }
 
     /// Adds the guards of a waypoint itself. The pods beyond it rely on it to enforce the policies of the whole namespace.

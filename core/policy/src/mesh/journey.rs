@@ -5,9 +5,11 @@ use std::cell::RefCell;
 use std::net::IpAddr;
 
 use hashbrown::HashMap;
-use tartan_model::{DomainName, ObjectName};
+use tartan_model::DomainName;
 
 use super::authorization::Target;
+use super::detour::Detour;
+use super::detour_journey::DetourJourney;
 use super::pod_policies::PodPolicies;
 use super::ports::{covers_all_ports, names_tunnel, tunnel_of};
 use super::route::{Addressing, Route, Transport, pod_at};
@@ -65,8 +67,23 @@ impl<'a, K: Key> Journey<'a, K> {
                 return self.of_pod(flow, direction, names, Scope::Network);
             }
             parts.push(self.of_tunnel(&first_hop, direction));
-            parts.extend(asking.map(|waypoint| self.of_client(flow, waypoint.address)));
+            let Some(waypoint) = &route.waypoint else { return joined(parts) };
+            if self.is_entry() {
+                // No pod is at the server's address, so nobody asks for the ingress side.
+                parts.push(self.of_tunnel(&first_hop, Direction::Ingress));
+                parts.push(self.of_waypoint(flow, waypoint.address));
+            } else if waypoint.asks {
+                parts.push(self.of_client(flow, waypoint.address));
+            }
+            if let Some(detour) = self.detour(flow) {
+                let journey = DetourJourney { engine: self.engine, detour, flow, waypoint: waypoint.address };
+                parts.extend(waypoint.asks.then(|| journey.of_check(self)));
+                parts.push(journey.of_last_hops());
+            }
             return joined(parts);
+        }
+        if self.is_entry() && route.waypoint.is_some() {
+            return Explanation::allowed();
         }
         let (arriving, last_hop) = (route.arriving(flow), route.last_hop(flow));
         if let Some(waypoint) = &route.waypoint {
@@ -111,10 +128,8 @@ impl<'a, K: Key> Journey<'a, K> {
             return all;
         }
         all.extend(PodPolicies::new(engine, slot, direction).istio.into_iter().map(Cow::Borrowed));
-        let Some(name @ ObjectName { namespace: Some(namespace), .. }) = &role.usual.waypoint else {
-            return all;
-        };
-        for (slot, _) in engine.pods_in(namespace, &waypoint::instances(name)) {
+        let Some(name) = &role.usual.waypoint else { return all };
+        for (slot, _) in waypoint::pods_of(engine, name) {
             all.extend(Journey::policies(engine, slot, direction));
             for policy in engine.policies_of_pod(slot, Direction::Egress) {
                 all.push(Cow::Owned(Policy { ingress: policy.egress.clone(), ..policy.into_owned() }));
@@ -125,6 +140,13 @@ impl<'a, K: Key> Journey<'a, K> {
 
     /// Evaluates only what the agent does when a proxy asks about the connection.
     pub fn explain_check(&self, flow: &Flow) -> Explanation {
+        if let Some(detour) = self.engine.detours().at((flow.server, flow.port).into()).next()
+            && let Some(waypoint) = waypoint::pods_of(self.engine, &detour.waypoint).first()
+            && let Some(address) = waypoint.1.addresses.first()
+            && pod_at(self.engine, flow.server).is_none()
+        {
+            return DetourJourney { engine: self.engine, detour, flow, waypoint: *address }.of_check(self);
+        }
         let waypoint = self.route(flow).and_then(|route| route.waypoint).filter(|waypoint| waypoint.asks);
         let of_client = waypoint.map(|waypoint| self.of_client(flow, waypoint.address));
         joined(of_client.into_iter().chain([self.of_requests(flow)]).collect())
@@ -150,26 +172,35 @@ impl<'a, K: Key> Journey<'a, K> {
         at_waypoint.or_else(|| self.naming_rule(&first_hop, Direction::Egress)).filter(|_| first_hop != *flow)
     }
 
-    /// Evaluates the client's egress policies for the pod beyond a waypoint that asks. If the client may use the waypoint by a
-    /// rule that names the tunnel's port, only a Deny rule for particular servers or ports counts.
+    /// Evaluates the client's egress policies for the server beyond a waypoint that asks.
     pub(crate) fn of_client(&self, flow: &Flow, waypoint: IpAddr) -> Explanation {
         let result = self.engine.explain_side(flow, Direction::Egress);
-        let is_particular = |step: &Step| {
-            let rules = self
-                .engine
-                .policy(&step.policy)
-                .into_iter()
-                .flat_map(|policy| policy.egress.iter().flatten());
-            let mut deciding = rules.filter(|rule| Some(rule.number) == step.rule);
-            deciding.any(|rule| rule.peers.is_some() || !covers_all_ports(rule))
-        };
-        if result.verdict == Verdict::Deny
-            && !result.decisive.as_ref().is_some_and(is_particular)
-            && self.naming_rule(&Flow { server: waypoint, ..tunnel_of(flow) }, Direction::Egress).is_some()
-        {
+        let denial = result.decisive.as_ref().filter(|_| result.verdict == Verdict::Deny);
+        if denial.is_some_and(|step| !self.holds_beyond(step, flow, waypoint)) {
             return Explanation::allowed();
         }
         at(result, *flow, Enforcer::Agent)
+    }
+
+    /// Returns true if an egress denial applies beyond a waypoint that asks. If the client may use the waypoint by a rule that
+    /// names the tunnel's port, only a Deny rule for particular servers or ports counts.
+    pub(super) fn holds_beyond(&self, denial: &Step, flow: &Flow, waypoint: IpAddr) -> bool {
+        let rules = self.engine.policy(&denial.policy).into_iter().flat_map(|it| it.egress.iter().flatten());
+        let mut deciding = rules.filter(|rule| Some(rule.number) == denial.rule);
+        deciding.any(|rule| rule.peers.is_some() || !covers_all_ports(rule))
+            || self.naming_rule(&Flow { server: waypoint, ..tunnel_of(flow) }, Direction::Egress).is_none()
+    }
+
+    fn is_entry(&self) -> bool {
+        matches!(self.addressing, Addressing::Entry(_))
+    }
+
+    fn detour(&self, flow: &Flow) -> Option<&'a Detour> {
+        match &self.addressing {
+            Addressing::Service(name, port) => self.engine.detours().of(name, *port, false),
+            Addressing::Entry(name) => self.engine.detours().of(name, flow.port, true),
+            _ => None,
+        }
     }
 
     /// Evaluates the AuthorizationPolicies of a pod's own Istio proxy.
@@ -215,7 +246,7 @@ impl<'a, K: Key> Journey<'a, K> {
     }
 
     /// Evaluates the server's policies as the agent does for a proxy.
-    fn of_requests(&self, flow: &Flow) -> Explanation {
+    pub(super) fn of_requests(&self, flow: &Flow) -> Explanation {
         let Some(matcher) = self.engine.matchers(flow, Direction::Ingress).into_iter().flatten().next()
         else {
             return Explanation::allowed();
@@ -279,7 +310,7 @@ impl<'a, K: Key> Journey<'a, K> {
 }
 
 /// Records where the steps of a result were evaluated.
-fn at(mut result: Explanation, flow: Flow, by: Enforcer) -> Explanation {
+pub(super) fn at(mut result: Explanation, flow: Flow, by: Enforcer) -> Explanation {
     for step in result.steps.iter_mut().chain(&mut result.decisive) {
         step.hop = Some(Hop { flow, by });
     }
@@ -287,7 +318,7 @@ fn at(mut result: Explanation, flow: Flow, by: Enforcer) -> Explanation {
 }
 
 /// Joins the results along a connection's way, up to the first denial.
-fn joined(parts: Vec<Explanation>) -> Explanation {
+pub(super) fn joined(parts: Vec<Explanation>) -> Explanation {
     let (mut all, mut conditions) = (Explanation::allowed(), Vec::new());
     for mut part in parts {
         conditions.push(std::mem::take(&mut part.allowed_requests));

@@ -3,7 +3,7 @@
 use tartan_objects::istio::HBONE;
 
 use crate::flow::Flow;
-use crate::form::{Action, NamedPort, PortSet, Ports, Rule, TCP, Traffic};
+use crate::form::{Action, Endpoint, NamedPort, PortSet, Ports, Rule, TCP, Traffic};
 use crate::ports::resolve_own_ports;
 
 /// Returns a match for the port on which pods and waypoints accept tunnels.
@@ -98,5 +98,16 @@ impl ServerPorts {
             }
         }
         boundaries
+    }
+}
+
+/// Resolves a Service's target port, which may be a name, to the pod's port numbers.
+pub(crate) fn target_ports(pod: &Endpoint, target: &Ports) -> Vec<u16> {
+    match target {
+        Ports::Range(port, _) => vec![*port],
+        Ports::Named(name) => {
+            let named = pod.ports.iter().filter(|port| port.name == *name && port.protocol == TCP);
+            named.map(|port| port.port).collect()
+        }
     }
 }

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use tartan_model::{Name, ObjectName};
 use tartan_objects::istio::{
     GATEWAY_CONTROLLER, GATEWAY_NAME, ISTIO, MANAGED, PROXY_LABEL, USE_WAYPOINT, WAYPOINT_NAMESPACE,
+    is_waypoint,
 };
 use tartan_objects::label::{LabelValue, Labels};
 
 use super::asking::AskingWaypoints;
+use super::detour::Detours;
 use super::waypoint;
 use crate::form::{Endpoint, Policy};
 use crate::labels::LabelMap;
@@ -118,6 +120,7 @@ pub(crate) struct Mesh {
     pub(crate) asking: AskingWaypoints,
     /// The addresses that pods can have.
     pub(crate) pools: AddressRanges,
+    pub(crate) detours: Detours,
     /// By namespace and name.
     pub(crate) services: BTreeMap<Name, BTreeMap<Name, BoundService>>,
 }
@@ -189,7 +192,7 @@ pub(crate) fn changes_roles(before: Option<&LabelMap>, now: Option<&LabelMap>) -
 }
 
 fn member(own: &Labels, of_namespace: Option<&LabelMap>) -> Member {
-    if waypoint::is_waypoint_pod(own) {
+    if is_waypoint(own) {
         Member::Waypoint
     } else if WITH_ENVOY.into_iter().any(|label| has(own, label)) {
         if own.contains_key(GATEWAY_NAME) { Member::Gateway } else { Member::Sidecar }

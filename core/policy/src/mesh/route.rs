@@ -23,6 +23,8 @@ pub enum Addressing {
     Pod,
     /// This port of this Service.
     Service(ObjectName, u16),
+    /// An address or a name of this ServiceEntry, which uses a waypoint.
+    Entry(ObjectName),
     /// The pod's first Service, or an assumed one, which has the same ports as the pod.
     AnyService,
 }
@@ -71,6 +73,12 @@ impl Route {
         }
         let has_sidecar = matches!(to.member, Member::Sidecar | Member::Gateway);
         let plain = Route { waypoint: None, transport: Transport::Plain, has_sidecar };
+        if let Addressing::Entry(entry) = addressing {
+            let detour =
+                engine.detours().of(entry, flow.port, true).filter(|_| from.member == Member::Ambient);
+            let waypoint = detour.and_then(|it| instance(engine, it.waypoint.clone(), flow, addressing));
+            return Some(Route { waypoint, ..plain });
+        }
         let Some((_, server)) = server else { return Some(plain) };
         let binding = match addressing {
             Addressing::Service(name, _) => engine.binding_of(name),
@@ -79,7 +87,7 @@ impl Route {
             Addressing::Pod if from.member == Member::Ambient => {
                 Binding { waypoint: engine.waypoint_of(server), is_for_gateways: false }
             }
-            Addressing::Pod | Addressing::Frontend | Addressing::Packet => return Some(plain),
+            _ => return Some(plain),
         };
         let uses_waypoint =
             from.member == Member::Ambient || from.member == Member::Gateway && binding.is_for_gateways;
@@ -133,7 +141,7 @@ fn instance<K: Key>(
     flow: &Flow,
     addressing: &Addressing,
 ) -> Option<Waypoint> {
-    let pods = engine.pods_in(name.namespace.as_ref()?, &waypoint::instances(&name));
+    let pods = waypoint::pods_of(engine, &name);
     let serving =
         pods.into_iter().filter(|(_, pod)| waypoint::serves(&pod.labels, *addressing == Addressing::Pod));
     let addresses = serving.flat_map(|(_, pod)| pod.addresses.iter().copied());

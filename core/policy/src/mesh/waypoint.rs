@@ -7,12 +7,16 @@ use std::sync::Arc;
 
 use tartan_model::{Name, ObjectName, Order};
 use tartan_objects::endpoint::valid_labels;
-use tartan_objects::istio::{GATEWAY_NAME, MANAGED, USE_WAYPOINT, WAYPOINT_FOR, WAYPOINT_NAMESPACE};
+use tartan_objects::istio::{
+    GATEWAY_NAME, MANAGED, USE_WAYPOINT, WAYPOINT_FOR, WAYPOINT_NAMESPACE, is_waypoint,
+};
 use tartan_objects::label::{LabelValue, Labels};
 
 use super::ports::tunnels;
 use crate::Selector;
+use crate::engine::{Engine, Key};
 use crate::form::{Action, Endpoint, Kind, Policy, PolicyId, Rule, Stage, Tier};
+use crate::index::Slot;
 use crate::kubernetes::{pods_with, within};
 use crate::labels::LabelMap;
 
@@ -21,7 +25,7 @@ const NONE: &str = "none";
 
 /// Returns the waypoint that a pod or Service uses, from its labels or else its namespace's. A waypoint's own pods use none.
 pub(crate) fn used_by(own: &Labels, namespace: &Name, of_namespace: Option<&LabelMap>) -> Option<ObjectName> {
-    if is_waypoint_pod(own) {
+    if is_waypoint(own) {
         return None;
     }
     let own = |key: &str| own.get(key).map(LabelValue::as_str);
@@ -33,12 +37,6 @@ pub(crate) fn used_by(own: &Labels, namespace: &Name, of_namespace: Option<&Labe
     let name = Some(name).filter(|name| *name != NONE)?.parse().ok()?;
     let namespace = waypoint_namespace.map_or_else(|| Some(namespace.clone()), |text| text.parse().ok())?;
     Some(ObjectName { namespace: Some(namespace), name })
-}
-
-/// Returns true if the labels mark the pod as an instance of a waypoint proxy.
-pub(crate) fn is_waypoint_pod(own: &Labels) -> bool {
-    let (key, controller) = MANAGED;
-    own.get(key).is_some_and(|value| value.as_str() == controller)
 }
 
 /// Returns true if a waypoint's pod accepts connections to pods' own addresses (`is_to_pod`), or else those to Services.
@@ -82,6 +80,10 @@ pub(crate) fn instances(ObjectName { namespace, name }: &ObjectName) -> Selector
         Some(namespace) => within(namespace, named),
         None => named,
     }
+}
+
+pub(crate) fn pods_of<'a, K: Key>(engine: &'a Engine<K>, name: &ObjectName) -> Vec<(Slot, &'a Endpoint)> {
+    name.namespace.as_ref().map(|namespace| engine.pods_in(namespace, &instances(name))).unwrap_or_default()
 }
 
 /// Returns a selector for the pods of these waypoints, if there are any.

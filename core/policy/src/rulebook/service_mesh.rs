@@ -8,6 +8,7 @@ use tartan_api::explain::{Explain, Party};
 use tartan_api::workload::{stable_labels, workload_name};
 use tartan_model::{Cidr, ObjectName};
 use tartan_objects::istio::HBONE;
+use tartan_objects::istio::routes::{MeshRoute, RouteKey};
 use tartan_objects::label::texts;
 use tartan_objects::object::PolicyObject;
 use tartan_objects::policy::Protocol;
@@ -15,14 +16,18 @@ use tartan_objects::policy::Protocol;
 use super::{CacheInvalidation, PolicyWarning, Rulebook};
 use crate::engine::{Changes, Key};
 use crate::explain::Flow;
-use crate::form::{Endpoint, PolicyId, Ports, TCP, Verdict};
+use crate::form::{Endpoint, PolicyId, TCP, Verdict};
 use crate::index::Slot;
 use crate::kubernetes::ports;
 use crate::labels::POOLS;
 use crate::mesh::asking::AskingWaypoints;
+use crate::mesh::detour::Detours;
+use crate::mesh::detour_journey::DetourJourney;
 use crate::mesh::hazards;
+use crate::mesh::ports::target_ports;
 use crate::mesh::role::Member;
 use crate::mesh::route::pod_at;
+use crate::mesh::routing::Routing;
 use crate::mesh::{Addressing, Journey};
 use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
@@ -68,7 +73,29 @@ impl<K: Key> Rulebook<K> {
     /// Sets the pod address pools only for the guards of Istio's tunnels, which do not need service mesh support. Takes effect
     /// at the next [`Rulebook::settle`].
     pub fn set_pools_of_tunnels(&mut self, pools: &[Cidr]) {
-        self.engine.set_pools(AddressRanges::of(pools.iter().copied()));
+        let pools = AddressRanges::of(pools.iter().copied());
+        self.are_detours_stale |= *self.engine.pools() != pools;
+        self.engine.set_pools(pools);
+    }
+
+    /// Adds, replaces or removes a route or an entry of Istio. Takes effect at the next [`Rulebook::settle`].
+    pub fn put_route(&mut self, key: &RouteKey, route: Option<Arc<MeshRoute>>) {
+        self.are_detours_stale |= self.routes.get(key) != route.as_ref();
+        match route {
+            Some(route) => self.routes.insert(key.clone(), route),
+            None => self.routes.remove(key),
+        };
+    }
+
+    pub(super) fn settle_detours(&mut self) {
+        if !std::mem::take(&mut self.are_detours_stale) {
+            return;
+        }
+        let all = Routing::new(&self.routes, &self.services).detours(&self.engine);
+        if !all.is_empty() || !self.engine.detours().all.is_empty() {
+            self.invalidation = CacheInvalidation::All;
+            self.engine.set_detours(Detours::new(&self.engine, all));
+        }
     }
 
     /// Returns the rules that remain to be evaluated for each HTTP request on a connection. Only the server's ingress
@@ -87,13 +114,43 @@ impl<K: Key> Rulebook<K> {
         }
     }
 
+    /// Returns the rules for the servers to which routes and ServiceEntries may lead a waypoint's request.
+    pub fn detour_rules(&self, flow: &Flow, waypoint: IpAddr, certificate: &Certificate) -> RequestRules {
+        let journey = Journey::new(&self.engine, Addressing::Packet, None);
+        let (mut all, mut known) = (RequestRules::default(), BTreeSet::new());
+        for detour in self.engine.detours().at(SocketAddr::new(flow.server, flow.port)) {
+            if let Some(step) =
+                (DetourJourney { engine: &self.engine, detour, flow, waypoint }).denial_of_names(&journey)
+            {
+                return RequestRules::denying(step);
+            }
+            for server in detour.servers(&self.engine, flow.server) {
+                if known.insert((self.criteria().address_signature(self, server.ip()), server.port())) {
+                    let other = Flow { server: server.ip(), port: server.port(), ..*flow };
+                    all.extend(self.waypoint_rules(&other, waypoint, certificate));
+                }
+            }
+        }
+        all
+    }
+
+    /// Returns true if a route or a ServiceEntry leads a waypoint's requests for this address to other servers.
+    pub fn has_detour(&self, server: SocketAddr) -> bool {
+        self.engine.detours().at(server).next().is_some()
+    }
+
     /// Returns what a user's query means. A pod's name stands for the way in which clients usually reach its port.
     pub fn addressing(&self, query: &Explain, flow: &Flow) -> Addressing {
-        match query.destination {
-            _ if flow.port == HBONE => Addressing::Packet,
-            Party::Pod(_) => self.usual_addressing(SocketAddr::new(flow.server, flow.port)),
-            Party::Address(_) | Party::Name(_) | Party::Node(_) => Addressing::Pod,
-        }
+        let server = SocketAddr::new(flow.server, flow.port);
+        let name = match &query.destination {
+            _ if flow.port == HBONE => return Addressing::Packet,
+            Party::Pod(_) => return self.usual_addressing(server),
+            Party::Name(name) => Some(name),
+            Party::Address(_) | Party::Node(_) => None,
+        };
+        let entry =
+            self.engine.detours().entry(server, name).filter(|_| pod_at(&self.engine, flow.server).is_none());
+        entry.map_or(Addressing::Pod, |entry| Addressing::Entry(entry.clone()))
     }
 
     /// Returns a Service that serves a port of a pod, or else the pod's own address. If no Service of its namespace is known,
@@ -155,13 +212,28 @@ impl<K: Key> Rulebook<K> {
         Some(servers).filter(|servers| (1..=MAX_BACKEND_CLASSES).contains(&servers.len()))
     }
 
-    /// Returns one backend of each workload behind a Service's TCP address.
+    /// Returns true if a Service's TCP address has backends of its own.
+    pub fn has_backends(&self, service: SocketAddr) -> bool {
+        self.backends_by(service, |_, _| ()).is_some_and(|servers| !servers.is_empty())
+    }
+
+    /// Returns one server of each workload to which a waypoint may forward the requests for an address.
     pub fn service_workloads(&self, service: SocketAddr) -> Vec<SocketAddr> {
         let workload = |_, pod: Option<&Endpoint>| {
             let labels = texts(&pod?.labels);
             Some((workload_name(pod?.name.as_str(), &labels), stable_labels(&labels)))
         };
-        self.backends_by(service, workload).unwrap_or_default()
+        let mut servers = self.backends_by(service, workload).unwrap_or_default();
+        let class = |server: &SocketAddr| {
+            let pod = pod_at(&self.engine, server.ip()).map(|(_, pod)| pod);
+            (pod.map(|pod| &pod.namespace).ok_or(server.ip()), workload(server.ip(), pod), server.port())
+        };
+        let mut known = BTreeSet::from_iter(servers.iter().map(class));
+        for detour in self.engine.detours().at(service) {
+            let others = detour.servers(&self.engine, service.ip()).into_iter();
+            servers.extend(others.filter(|server| known.insert(class(server))));
+        }
+        servers
     }
 
     /// Returns one backend for each target port and class.
@@ -247,16 +319,5 @@ impl<K: Key> Rulebook<K> {
     /// Returns the connections whose requests may have a different verdict since the last call, and resets that record.
     pub fn take_invalidation(&mut self) -> CacheInvalidation {
         std::mem::take(&mut self.invalidation)
-    }
-}
-
-/// Resolves a Service's target port, which may be a name, to the pod's port numbers.
-fn target_ports(pod: &Endpoint, target: &Ports) -> Vec<u16> {
-    match target {
-        Ports::Range(port, _) => vec![*port],
-        Ports::Named(name) => {
-            let named = pod.ports.iter().filter(|port| port.name == *name && port.protocol == TCP);
-            named.map(|port| port.port).collect()
-        }
     }
 }

@@ -26,7 +26,7 @@ const ADVICE: &str = "only `tartan plan -f` in the cluster compares";
 /// # Errors
 /// Fails if a file is not valid.
 pub(crate) fn compare(from: &Path, to: &Path) -> Result<Plan> {
-    let (old, new) = (files::read_with_skipped(&[from.into()])?, files::read_with_skipped(&[to.into()])?);
+    let (old, new) = (files::read_offline(&[from.into()])?, files::read_offline(&[to.into()])?);
     let [were_on_hosts, are_on_hosts] = [&old, &new].map(|manifest| {
         manifest
             .skipped
@@ -35,10 +35,10 @@ pub(crate) fn compare(from: &Path, to: &Path) -> Result<Plan> {
             .map(|(_, count)| count)
             .sum::<usize>()
     });
-    let (old, new) = (old.objects, new.objects);
-    let before = with_all_tiers(OfflineCluster::with_replicas(&old, None))?;
-    let after = with_all_tiers(OfflineCluster::with_replicas(&new, None))?;
+    let before = with_all_tiers(OfflineCluster::with_replicas(&old.objects, None).with_routes(&old.routes))?;
+    let after = with_all_tiers(OfflineCluster::with_replicas(&new.objects, None).with_routes(&new.routes))?;
     let mut plan = of_sites(&before, &after);
+    let (old, new) = (old.objects, new.objects);
     let changed = changed_objects(&old, &new);
     if plan.verdicts.is_empty() && !changed.is_empty() {
         let ranges =

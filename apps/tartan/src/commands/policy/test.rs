@@ -28,10 +28,10 @@ pub(crate) fn run(shared: &Shared, expected: &[PathBuf], objects: &Offline) -> R
     let evaluator = if objects.files.is_empty() {
         Evaluator::Agent(agent(shared)?)
     } else {
-        let objects = files::read_offline(&objects.files)?;
+        let manifest = files::read_offline(&objects.files)?;
         let selects_nodes = |object: &Object| matches!(object, Object::Policy(policy) if policy.cluster_policy().is_some_and(|spec| spec.selects_nodes()));
-        let site = Box::new(site(&objects)?);
-        let lacks_nodes = objects.iter().any(selects_nodes) && !site.knows_node_addresses();
+        let site = Box::new(site(&manifest)?);
+        let lacks_nodes = manifest.objects.iter().any(selects_nodes) && !site.knows_node_addresses();
         Evaluator::Files { site, lacks_nodes }
     };
     let (mut differences, mut unknown) = (Vec::new(), 0);

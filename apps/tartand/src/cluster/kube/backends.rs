@@ -15,14 +15,34 @@ pub(super) struct Backends {
     catalog: Catalog,
     /// The Services that any policy has referred to since the agent started.
     named: BTreeSet<ObjectName>,
+    /// The Services without a selector. They count as named once the cluster has a waypoint, which may forward to their backends.
+    without_selector: BTreeSet<ObjectName>,
+    has_waypoint: bool,
 }
 
 impl Backends {
     /// Records the Services that a policy refers to. Returns updates with the backends of the newly referenced ones.
     pub(super) fn note_object(&mut self, object: &PolicyObject) -> Vec<Update> {
-        let new = named_by(object).filter(|service| self.named.insert(service.clone()));
-        let new: Vec<ObjectName> = new.collect();
-        new.into_iter().map(|service| self.update(service)).collect()
+        if let PolicyObject::Service(service) = object
+            && service.spec.selector.is_empty()
+        {
+            self.without_selector.insert(service.metadata.object_name());
+        }
+        self.name(named_by(object).collect())
+    }
+
+    /// Records that the cluster has a waypoint. Returns updates with the backends that have become relevant.
+    pub(super) fn note_waypoint(&mut self) -> Vec<Update> {
+        self.has_waypoint = true;
+        self.name(BTreeSet::new())
+    }
+
+    fn name(&mut self, mut services: BTreeSet<ObjectName>) -> Vec<Update> {
+        if self.has_waypoint {
+            services.append(&mut self.without_selector);
+        }
+        services.retain(|service| self.named.insert(service.clone()));
+        services.into_iter().map(|service| self.update(service)).collect()
     }
 
     /// Returns true if any policy has referred to a Service.

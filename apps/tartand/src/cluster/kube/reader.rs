@@ -14,6 +14,8 @@ use serde_json::Value;
 use tartan_decide::{ServiceUpdate, Update};
 use tartan_model::{Cidr, NodeId, ObjectName};
 use tartan_objects::apiserver::{AddressBlock, IpamBlock, KubeNode, NodeEndpoints, NodeState};
+use tartan_objects::istio::is_waypoint;
+use tartan_objects::istio::routes::RouteKind;
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_services::{EndpointSlice, Service};
@@ -266,6 +268,9 @@ impl Reader {
 
     fn update(&mut self, updates: impl IntoIterator<Item = Update>) {
         for update in updates {
+            if has_waypoint(&update) {
+                self.follow_routes();
+            }
             let (kind, exists) = match &update {
                 Update::Policy(_, policy) => (ObjectKind::NetworkPolicy, policy.is_some()),
                 Update::PolicyObject(kind, _, object) if *kind != PolicyObjectKind::Service => {
@@ -453,6 +458,17 @@ impl Reader {
             let kind = PolicyObjectKind::Service;
             reader.follow_policies(kind, MESH_SERVICES, Group::Api, resources::services())
         });
+    }
+
+    /// Watches everything that decides where a waypoint forwards to.
+    fn follow_routes(&mut self) {
+        self.follow_services_of_mesh();
+        for (kind, _, _, plural) in RouteKind::ALL {
+            self.follow_on_demand(plural, |reader| reader.follow_routes(kind, plural));
+        }
+        let backends = self.backends.note_waypoint();
+        self.update(backends);
+        self.follow_service_endpoints();
     }
 
     fn take_service(&mut self, name: &str, service: Option<Service>) {
@@ -668,6 +684,16 @@ impl Reader {
         }
         self.complaints.extend(subject.zip(complaint));
         self.flush_complaints();
+    }
+}
+
+/// Returns true if the update reports a pod of an Istio waypoint.
+fn has_waypoint(update: &Update) -> bool {
+    match update {
+        Update::Pod(_, Some(pod)) => is_waypoint(&pod.labels),
+        Update::Endpoint(_, _, Some(endpoint)) => is_waypoint(&endpoint.labels),
+        Update::Endpoints(_, all) => all.values().any(|endpoint| is_waypoint(&endpoint.labels)),
+        _ => false,
     }
 }
 

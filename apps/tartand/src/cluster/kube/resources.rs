@@ -1,6 +1,7 @@
 //! The API paths of the resources that agents watch and write.
 
 use tartan_objects::apiserver::migration::{PHASE_LABEL, Phase};
+use tartan_objects::istio::routes::RouteKind;
 use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_store_kube::Resource;
 
@@ -12,6 +13,16 @@ const ADMIN_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha1";
 const CLUSTER_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha2";
 /// The two versions of Istio's API. Istio before 1.22 serves only `v1beta1`.
 const ISTIO: [&str; 2] = ["/apis/security.istio.io/v1", "/apis/security.istio.io/v1beta1"];
+const ISTIO_ROUTES: [&str; 3] = [
+    "/apis/networking.istio.io/v1",
+    "/apis/networking.istio.io/v1beta1",
+    "/apis/networking.istio.io/v1alpha3",
+];
+const GATEWAY_ROUTES: [&str; 3] = [
+    "/apis/gateway.networking.k8s.io/v1",
+    "/apis/gateway.networking.k8s.io/v1beta1",
+    "/apis/gateway.networking.k8s.io/v1alpha2",
+];
 
 /// One of Calico's two API groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,6 +133,14 @@ pub(super) fn address_blocks() -> Resource {
 
 pub(super) fn cluster_networks() -> Resource {
     Resource::custom(TARTAN, "clusternetworks")
+}
+
+/// Returns the resource of a kind of route, in the newest version that the cluster serves.
+pub(super) fn of_routes(kind: RouteKind, plural: &'static str) -> Resource {
+    let is_istios =
+        matches!(kind, RouteKind::ServiceEntry | RouteKind::WorkloadEntry | RouteKind::VirtualService);
+    let [new, old, older] = if is_istios { ISTIO_ROUTES } else { GATEWAY_ROUTES };
+    Resource::custom(new, plural).or_in(old, plural).or_in(older, plural).optional()
 }
 
 /// Returns the resource of a policy kind in each API group that may serve it. An object may be in one group or in both.

@@ -12,8 +12,10 @@ pub(super) fn describe(world: &World, attempt: &Attempt<'_>, is_denied: bool) ->
     let journey = attempt.journey(world);
     let Route { waypoint, transport, has_sidecar } = journey.route(&attempt.flow)?;
     let mut parts = Vec::new();
-    if let Addressing::Service(name, _) = attempt.addressing {
-        parts.push(format!("by Service {name}"));
+    match attempt.addressing {
+        Addressing::Service(name, _) => parts.push(format!("by Service {name}")),
+        Addressing::Entry(name) if waypoint.is_some() => parts.push(format!("by ServiceEntry {name}")),
+        _ => {}
     }
     if let Some(waypoint) = waypoint {
         let asks = if waypoint.asks { "asks" } else { "does not ask" };
@@ -45,6 +47,10 @@ pub(super) fn tunnel_denial(step: &Step, port: u16) -> Option<String> {
         )),
         Some(Hidden::Peer) => Some(format!(
             "that applies to some pods, and closes the tunnel, because the waypoint hides them; {fix}"
+        )),
+        Some(Hidden::Exit(port)) => Some(format!(
+            "that applies to port {port} of servers outside the cluster, to which a ServiceEntry, Service or route may lead the \
+             waypoint; allow them to the client, or deny them to the waypoint"
         )),
         None => {
             let is_tunnel = step.hop.is_some_and(|hop| hop.by == Enforcer::Kernel && hop.flow.port != port);

@@ -7,7 +7,10 @@ use std::sync::mpsc::Sender;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tartan_decide::Update;
+use tartan_model::ObjectName;
 use tartan_objects::apiserver::{ConditionStatus, KubeStatus, NodeEndpoints};
+use tartan_objects::istio::routes::{MeshRoute, RouteKey, RouteKind};
 use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_store_kube::{Event, KubeClient, Pause, RawValue, Resource};
 use tracing::warn;
@@ -171,6 +174,21 @@ impl SharedReader {
         let report = move |event| reader.lock().take(part, event, take);
         let mirror = self.mirror.clone();
         Box::new(move |client| mirror.watch(client, part, resource, read, report))
+    }
+
+    /// Returns a function that starts a watch of one kind of Istio's routes.
+    pub(super) fn follow_routes(&self, kind: RouteKind, plural: &'static str) -> Follow {
+        let reader = self.clone();
+        let read = move |object: &RawValue| Some(MeshRoute::read(kind, &parse(object).ok()?)?.1);
+        let take = move |reader: &mut Reader, name: &str, route: Option<Option<MeshRoute>>| {
+            if let Ok(ObjectName { namespace: Some(namespace), name }) = name.parse() {
+                let key = RouteKey { namespace, kind, name };
+                reader.update([Update::MeshRoute(key, route.flatten().map(Arc::new))]);
+            }
+        };
+        let report = move |event| reader.lock().take(plural, event, take);
+        let mirror = self.mirror.clone();
+        Box::new(move |client| mirror.watch(client, plural, resources::of_routes(kind, plural), read, report))
     }
 
     /// Returns a function that starts a watch of a policy kind in one API group.

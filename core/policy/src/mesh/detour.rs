@@ -1,0 +1,169 @@
+//! A *detour* leads a waypoint to other servers than the pods of the Service that the client has addressed. Tartan does not
+//! know which requests take it, so the policies must allow all of its servers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use tartan_model::{Cidr, DomainName, Name, ObjectName};
+use tartan_objects::istio::routes::Host;
+
+use super::exit::Exit;
+use super::ports::target_ports;
+use super::waypoint;
+use crate::Selector;
+use crate::engine::{Engine, Key};
+use crate::form::{Ports, Rule};
+use crate::ranges::AddressRanges;
+
+/// One port of a Service or ServiceEntry that uses a waypoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Detour {
+    pub(crate) origin: Origin,
+    pub(crate) waypoint: ObjectName,
+    /// The addresses and the port to which clients connect.
+    pub(crate) addresses: AddressRanges,
+    pub(crate) port: u16,
+    pub(crate) destinations: Vec<Destination>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Service(ObjectName),
+    Entry(ObjectName, Vec<Host>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Destination {
+    Pods {
+        namespace: Name,
+        selector: Selector,
+        port: Ports,
+    },
+    Address(SocketAddr),
+    /// The address in these ranges to which the client has connected, and a port.
+    Original(AddressRanges, u16),
+    /// The waypoint resolves the name, so it may have any address outside the cluster.
+    Name(DomainName, u16),
+}
+
+impl Detour {
+    /// Returns the servers whose addresses are known, for a client that has connected to `original`.
+    pub(crate) fn servers<K: Key>(&self, engine: &Engine<K>, original: IpAddr) -> BTreeSet<SocketAddr> {
+        let mut all = BTreeSet::new();
+        for destination in &self.destinations {
+            match destination {
+                Destination::Pods { namespace, selector, port } => {
+                    for (_, pod) in engine.pods_in(namespace, selector) {
+                        let address =
+                            pod.addresses.iter().min_by_key(|it| it.is_ipv4() != original.is_ipv4());
+                        let ports = target_ports(pod, port).into_iter();
+                        all.extend(ports.filter_map(|port| Some(SocketAddr::new(*address?, port))));
+                    }
+                }
+                Destination::Address(server) => drop(all.insert(*server)),
+                Destination::Original(_, port) => drop(all.insert(SocketAddr::new(original, *port))),
+                Destination::Name(..) => {}
+            }
+        }
+        all
+    }
+
+    /// Returns the servers that are known only by their names.
+    pub(crate) fn named<K: Key>(&self, engine: &Engine<K>) -> Vec<Exit> {
+        let named = self.destinations.iter().filter(|it| matches!(it, Destination::Name(..)));
+        named.filter_map(|destination| destination.exit(engine.pools())).collect()
+    }
+}
+
+impl Destination {
+    /// Returns the part that is outside the pods' address pools.
+    fn exit(&self, pools: &AddressRanges) -> Option<Exit> {
+        let (addresses, name, port) = match self {
+            Destination::Pods { .. } => return None,
+            Destination::Address(server) => {
+                (AddressRanges::of([Cidr::host(server.ip())]), None, server.port())
+            }
+            Destination::Original(addresses, port) => (addresses.clone(), None, *port),
+            Destination::Name(name, port) => (AddressRanges::everything(), Some(name.clone()), *port),
+        };
+        Some(Exit { addresses: addresses.without(pools), name, port })
+    }
+
+    fn may_have_pods_outside<K: Key>(&self, engine: &Engine<K>, home: Option<&Name>) -> bool {
+        match self {
+            Destination::Pods { namespace, .. } => Some(namespace) != home,
+            Destination::Address(server) => engine.pools().contains(server.ip()),
+            Destination::Original(addresses, _) => !addresses.intersection(engine.pools()).is_empty(),
+            Destination::Name(..) => false,
+        }
+    }
+}
+
+/// All detours, and what they mean for waypoints that do not ask the agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Detours {
+    pub(crate) all: Vec<Detour>,
+    /// The servers outside the cluster that each waypoint leads to, as far as its own egress policies allow them.
+    pub(crate) exits: BTreeMap<ObjectName, Vec<Exit>>,
+    /// The namespaces whose waypoints lead to pods in other namespaces.
+    pub(crate) shared: BTreeSet<String>,
+}
+
+impl Detours {
+    pub(crate) fn new<K: Key>(engine: &Engine<K>, all: Vec<Detour>) -> Detours {
+        let mut detours = Detours::default();
+        // Exits that no rule can tell apart are evaluated together.
+        let mut merged: BTreeMap<(&ObjectName, u16, Option<DomainName>), Vec<AddressRanges>> =
+            BTreeMap::new();
+        for Detour { waypoint, destinations, .. } in &all {
+            for destination in destinations {
+                if destination.may_have_pods_outside(engine, waypoint.namespace.as_ref()) {
+                    detours.shared.extend(waypoint.namespace.iter().map(ToString::to_string));
+                }
+                if let Some(Exit { addresses, name, port }) = destination.exit(engine.pools()) {
+                    let name = name.filter(|name| is_in_rule(engine, name));
+                    merged.entry((waypoint, port, name)).or_default().push(addresses);
+                }
+            }
+        }
+        for ((waypoint, port, name), parts) in merged {
+            let exit = Exit { addresses: AddressRanges::union(&parts), name, port };
+            let exit = exit.allowed_to(engine, &waypoint::pods_of(engine, waypoint));
+            if !exit.addresses.is_empty() {
+                detours.exits.entry(waypoint.clone()).or_default().push(exit);
+            }
+        }
+        Detours { all, ..detours }
+    }
+
+    /// Returns the detours of the address and port to which a client connects.
+    pub(crate) fn at(&self, server: SocketAddr) -> impl Iterator<Item = &Detour> {
+        self.all
+            .iter()
+            .filter(move |detour| detour.port == server.port() && detour.addresses.contains(server.ip()))
+    }
+
+    /// Returns the detours of a port of the Service or ServiceEntry with this name.
+    pub(crate) fn of(&self, name: &ObjectName, port: u16, is_entry: bool) -> Option<&Detour> {
+        self.all.iter().filter(|detour| detour.port == port).find(|detour| match &detour.origin {
+            Origin::Service(own) => own == name && !is_entry,
+            Origin::Entry(own, _) => own == name && is_entry,
+        })
+    }
+
+    /// Returns the ServiceEntry that takes a client's connections to an address, or to a name.
+    pub(crate) fn entry(&self, server: SocketAddr, name: Option<&DomainName>) -> Option<&ObjectName> {
+        let host = name.map(|name| Host::new(name.as_str(), "default"));
+        let mut of_port = self.all.iter().filter(|detour| detour.port == server.port());
+        of_port.find_map(|detour| {
+            let Origin::Entry(entry, hosts) = &detour.origin else { return None };
+            let is_named = host.as_ref().is_some_and(|host| hosts.iter().any(|own| own.overlaps(host)));
+            (is_named || detour.addresses.contains(server.ip())).then_some(entry)
+        })
+    }
+}
+
+fn is_in_rule<K: Key>(engine: &Engine<K>, name: &DomainName) -> bool {
+    let rules = engine.enforced_policies().flat_map(|policy| policy.egress.iter().flatten());
+    rules.flat_map(Rule::names).any(|names| names.has_name(std::slice::from_ref(name)))
+}

@@ -160,6 +160,8 @@ pub struct Engine<K> {
     /// The namespaces that labels name as the home of a waypoint, and the number of pods that name each.
     shared_namespaces: BTreeSet<String>,
     shared_by_pods: BTreeMap<String, usize>,
+    /// True if a network set has changed since the last [`Engine::set_detours`].
+    have_sets_changed: bool,
     /// Address ranges of the pods that share one Ethernet segment across all nodes.
     segment: Vec<Cidr>,
 }
@@ -290,6 +292,7 @@ impl<K> Default for Engine<K> {
             mesh: Mesh::default(),
             shared_namespaces: BTreeSet::new(),
             shared_by_pods: BTreeMap::new(),
+            have_sets_changed: false,
             segment: Vec::new(),
         }
     }
@@ -392,6 +395,7 @@ impl<K: Key> Engine<K> {
             self.follow_shared_namespaces(&mut changes);
         }
         let set_change = self.sets.reindex_namespace(&self.namespaces, name);
+        self.have_sets_changed |= !set_change.selectors.is_empty();
         self.apply_set_change(&set_change, &mut changes);
         changes
     }
@@ -416,6 +420,7 @@ impl<K: Key> Engine<K> {
     pub(crate) fn set_network_set(&mut self, key: &SetKey<K>, set: Option<NetworkSet>) -> Changes<K> {
         let mut changes = Changes::none();
         if let Some(change) = self.sets.put(&self.namespaces, key, set) {
+            self.have_sets_changed = true;
             self.apply_set_change(&change, &mut changes);
         }
         changes

@@ -73,8 +73,8 @@ impl Services {
         self.pods(name).map(|(_, pods)| pods).into_iter().collect()
     }
 
-    pub(crate) fn get(&self, name: &ObjectName) -> Option<&ServiceSpec> {
-        self.objects.get(name)
+    pub(crate) fn get(&self, name: &ObjectName) -> Option<(&ObjectName, &ServiceSpec)> {
+        self.objects.get_key_value(name)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&ObjectName, &ServiceSpec)> {

@@ -152,8 +152,10 @@ fn answer_waypoint(
     let rulebook = world.policy.rulebook();
     let is_pod = !addresses::pods_at(world, question.server.ip()).is_empty();
     let backends = if is_pod { None } else { rulebook.service_backends(question.server) };
-    let has_only_detour =
-        !is_pod && rulebook.has_detour(question.server) && !rulebook.has_backends(question.server);
+    let own = pod.addresses.iter().find(|own| own.is_ipv4() == question.client.is_ipv4());
+    let Some(own) = own.or(pod.addresses.first()) else { return ProxyAnswer::Unknown };
+    let has_detour = rulebook.has_detour(*own, question.server);
+    let has_only_detour = has_detour && !is_pod && !rulebook.has_backends(question.server);
     // An unknown address could lead to any pod behind the waypoint, so fail closed if a policy protects one of them.
     if !is_pod && backends.is_none() && !has_only_detour && rulebook.protects_users_of(waypoint) {
         return ProxyAnswer::Unknown;
@@ -162,11 +164,10 @@ fn answer_waypoint(
     // Without a service mesh, policies ignore waypoints, so an answer cannot allow any additional traffic.
     let uses_waypoint =
         |pod: EndpointId| rulebook.waypoints(&pod).contains(waypoint) || !world.networks.has_service_mesh();
-    if !servers.iter().flat_map(|server| addresses::pods_at(world, server.ip())).all(uses_waypoint) {
+    let mut pods = servers.iter().flat_map(|server| addresses::pods_at(world, server.ip()));
+    if !has_detour && !pods.all(uses_waypoint) {
         return ProxyAnswer::Unknown;
     }
-    let own = pod.addresses.iter().find(|own| own.is_ipv4() == question.client.is_ipv4());
-    let Some(own) = own.or(pod.addresses.first()) else { return ProxyAnswer::Unknown };
     let rules = |flow: &Flow, certificate: &Certificate| {
         let mut rules = RequestRules::default();
         for server in &servers {

@@ -16,6 +16,7 @@ use tartan_model::{
 };
 use tartan_objects::core_v1::PodObject;
 use tartan_objects::http::HttpRequest;
+use tartan_objects::istio::routes::{MeshRoute, RouteKind};
 use tartan_objects::object::{Object, PolicyObjectKind, parse};
 
 use crate::stub_routes::StubRoutes;
@@ -464,7 +465,20 @@ fn waypoint_enforces_the_clients_egress_policies() {
         [BEHIND, "240.240.0.2"]
             .map(|server| evaluate(world, &question("waypoint", FRONTEND, server), "GET /api"))
     };
+    assert_eq!(ask(&world), ["Allow", "Unknown"]);
+    let entry = serde_json::json!({
+        "metadata": {"namespace": "shop", "name": "out", "labels": {"istio.io/use-waypoint": "waypoint"}},
+        "spec": {"ports": [{"number": 80}], "resolution": "STATIC", "endpoints": [{"address": "192.0.2.1"}]},
+        "status": {"addresses": [{"value": "240.240.0.2"}]},
+    });
+    let (name, entry) = MeshRoute::read(RouteKind::ServiceEntry, &entry).unwrap();
+    let _ = world.take_invalidation();
+    apply_batch(&mut world, [Update::MeshRoute(name, Some(Arc::new(entry)))]);
+    assert_eq!(world.take_invalidation(), CacheInvalidation::All);
     assert_eq!(ask(&world), ["Allow", "Allow"]);
+    let rules = "[{action: Deny, destination: {nets: [192.0.2.0/24]}}, {action: Allow}]";
+    apply_batch(&mut world, [policy(&format!("selector: app == 'frontend', egress: {rules}"))]);
+    assert_eq!(ask(&world), ["Allow", "Deny"]);
     let rules = "[{action: Deny, destination: {selector: app == 'behind'}}, {action: Allow}]";
     apply_batch(&mut world, [policy(&format!("selector: app == 'frontend', egress: {rules}"))]);
     assert_eq!(ask(&world), ["Deny", "Allow"]);

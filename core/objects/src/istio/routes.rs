@@ -98,7 +98,7 @@ pub struct EntryServer {
 /// A VirtualService, or a route of the Gateway API.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteRules {
-    /// What the rules apply to, each with a port if they apply to no other.
+    /// The parent hosts or ServiceEntries, each with an optional port.
     pub parents: Vec<(Parent, Option<u16>)>,
     /// The destinations of requests and of their mirrored copies.
     pub backends: Vec<(Host, Option<u16>)>,
@@ -113,7 +113,7 @@ pub enum Parent {
 }
 
 /// A host name in the mesh, which may start with `*`. Names of Services get the domain `cluster.local` in every cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Host(String);
 
 impl Host {

@@ -102,7 +102,10 @@ impl<K: Key> Engine<K> {
         Some(IdentityCacheKey {
             direction,
             is_remote: !endpoint.local,
-            namespace: endpoint.namespace.clone().filter(|_| role.is_istios() || role.accepts_tunnels),
+            namespace: endpoint
+                .namespace
+                .clone()
+                .filter(|_| role.is_istios() || role.accepts_tunnels || role.has_plain_waypoint()),
             client: is_client.then(|| (endpoint.account.clone(), endpoint.addresses.clone())),
             role,
             selectors,

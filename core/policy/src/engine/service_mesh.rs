@@ -43,7 +43,8 @@ impl<K: Key> Engine<K> {
             return;
         }
         self.mesh.pools = pools;
-        let is_in_mesh = |role: MeshRole| role.is_istios() || !role.waypoints.is_empty();
+        let is_in_mesh =
+            |role: MeshRole| role.is_istios() || role.is_plain_target || !role.waypoints.is_empty();
         let slots = Vec::from_iter(
             self.pods().filter(|(_, pod)| is_in_mesh(self.mesh_role(pod))).map(|(slot, _)| slot),
         );
@@ -59,10 +60,15 @@ impl<K: Key> Engine<K> {
 
     /// Sets where waypoints can lead. Takes effect at the next [`Engine::settle`].
     pub(crate) fn set_detours(&mut self, detours: Detours) {
-        let has_exits = !self.mesh.detours.exits.is_empty() || !detours.exits.is_empty();
-        self.mesh.detours = detours;
-        // The guards for exits also depend on the addresses of network sets, so equal exits do not mean equal guards.
-        if self.update_shared_namespaces() || has_exits {
+        let before = std::mem::replace(&mut self.mesh.detours, detours);
+        let Detours { exits, targets, .. } = &self.mesh.detours;
+        // The guards for exits contain the result of comparing them with network sets.
+        let affects_clients =
+            std::mem::take(&mut self.have_sets_changed) && !exits.is_empty() || *exits != before.exits;
+        if *targets != before.targets {
+            self.recompile_pods(|_| true);
+        }
+        if self.update_shared_namespaces() || affects_clients {
             self.recompile_clients();
         }
     }

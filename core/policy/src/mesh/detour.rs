@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::slice;
 
-use tartan_model::{Cidr, DomainName, Name, ObjectName};
+use tartan_model::{Cidr, DomainName, Name, NameMatch, ObjectName};
 use tartan_objects::istio::routes::Host;
 
 use super::exit::Exit;
@@ -12,7 +13,8 @@ use super::ports::target_ports;
 use super::waypoint;
 use crate::Selector;
 use crate::engine::{Engine, Key};
-use crate::form::{Ports, Rule};
+use crate::form::{Endpoint, Ports, Rule};
+use crate::kubernetes::with_labels;
 use crate::ranges::AddressRanges;
 
 /// One port of a Service or ServiceEntry that uses a waypoint.
@@ -36,7 +38,7 @@ pub(crate) enum Origin {
 pub(crate) enum Destination {
     Pods {
         namespace: Name,
-        selector: Selector,
+        labels: BTreeMap<String, String>,
         port: Ports,
     },
     Address(SocketAddr),
@@ -52,8 +54,8 @@ impl Detour {
         let mut all = BTreeSet::new();
         for destination in &self.destinations {
             match destination {
-                Destination::Pods { namespace, selector, port } => {
-                    for (_, pod) in engine.pods_in(namespace, selector) {
+                Destination::Pods { namespace, labels, port } => {
+                    for (_, pod) in engine.pods_in(namespace, &with_labels(labels, Selector::All)) {
                         let address =
                             pod.addresses.iter().min_by_key(|it| it.is_ipv4() != original.is_ipv4());
                         let ports = target_ports(pod, port).into_iter();
@@ -107,21 +109,65 @@ pub(crate) struct Detours {
     pub(crate) exits: BTreeMap<ObjectName, Vec<Exit>>,
     /// The namespaces whose waypoints lead to pods in other namespaces.
     pub(crate) shared: BTreeSet<String>,
+    pub(crate) targets: Targets,
+}
+
+/// The pods to which detours lead, each with the waypoint.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Targets {
+    by_labels: BTreeMap<Name, BTreeSet<(BTreeMap<String, String>, ObjectName)>>,
+    by_address: BTreeMap<ObjectName, AddressRanges>,
+}
+
+impl Targets {
+    fn add(&mut self, waypoint: &ObjectName, destination: &Destination, pools: &AddressRanges) {
+        let addresses = match destination {
+            Destination::Pods { namespace, labels, .. } => {
+                self.by_labels
+                    .entry(namespace.clone())
+                    .or_default()
+                    .insert((labels.clone(), waypoint.clone()));
+                return;
+            }
+            Destination::Address(server) => AddressRanges::of([Cidr::host(server.ip())]).intersection(pools),
+            Destination::Original(addresses, _) => addresses.intersection(pools),
+            Destination::Name(..) => return,
+        };
+        if !addresses.is_empty() {
+            let known = self.by_address.entry(waypoint.clone()).or_default();
+            *known = AddressRanges::union([&*known, &addresses]);
+        }
+    }
+
+    /// Returns the waypoints that a detour leads to this pod.
+    pub(crate) fn waypoints_of<'a>(&'a self, pod: &'a Endpoint) -> impl Iterator<Item = &'a ObjectName> {
+        let has = |(key, value): (&String, &String)| {
+            pod.labels.get(key.as_str()).is_some_and(|it| it.as_str() == value)
+        };
+        let of_namespace = pod.namespace.as_ref().and_then(|namespace| self.by_labels.get(namespace));
+        let by_labels = of_namespace.into_iter().flatten().filter(move |(labels, _)| labels.iter().all(has));
+        let by_address =
+            self.by_address.iter().filter(|(_, all)| pod.addresses.iter().any(|it| all.contains(*it)));
+        by_labels.map(|(_, waypoint)| waypoint).chain(by_address.map(|(waypoint, _)| waypoint))
+    }
 }
 
 impl Detours {
     pub(crate) fn new<K: Key>(engine: &Engine<K>, all: Vec<Detour>) -> Detours {
         let mut detours = Detours::default();
+        let conditions = BTreeSet::from_iter(name_conditions(engine));
         // Exits that no rule can tell apart are evaluated together.
         let mut merged: BTreeMap<(&ObjectName, u16, Option<DomainName>), Vec<AddressRanges>> =
             BTreeMap::new();
         for Detour { waypoint, destinations, .. } in &all {
             for destination in destinations {
+                detours.targets.add(waypoint, destination, engine.pools());
                 if destination.may_have_pods_outside(engine, waypoint.namespace.as_ref()) {
                     detours.shared.extend(waypoint.namespace.iter().map(ToString::to_string));
                 }
                 if let Some(Exit { addresses, name, port }) = destination.exit(engine.pools()) {
-                    let name = name.filter(|name| is_in_rule(engine, name));
+                    let name =
+                        name.filter(|name| conditions.iter().any(|it| it.has_name(slice::from_ref(name))));
                     merged.entry((waypoint, port, name)).or_default().push(addresses);
                 }
             }
@@ -163,7 +209,8 @@ impl Detours {
     }
 }
 
-fn is_in_rule<K: Key>(engine: &Engine<K>, name: &DomainName) -> bool {
+/// Returns the conditions of all rules by name.
+pub(super) fn name_conditions<K: Key>(engine: &Engine<K>) -> impl Iterator<Item = &NameMatch> {
     let rules = engine.enforced_policies().flat_map(|policy| policy.egress.iter().flatten());
-    rules.flat_map(Rule::names).any(|names| names.has_name(std::slice::from_ref(name)))
+    rules.flat_map(Rule::names).map(AsRef::as_ref)
 }

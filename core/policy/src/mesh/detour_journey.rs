@@ -42,16 +42,16 @@ impl<K: Key> DetourJourney<'_, K> {
         summary(self.flows_from(self.flow.client).map(check))
     }
 
-    /// Evaluates the waypoint's own connections. A name counts as denied if all of its possible addresses are.
+    /// Evaluates the waypoint's own connections. Names count as denied if all of their possible addresses are.
     pub(super) fn of_last_hops(&self) -> Explanation {
         let Some(proxy) = pod_at(self.engine, self.waypoint) else { return Explanation::allowed() };
-        for exit in self.detour.named(self.engine) {
-            if exit.allowed_to(self.engine, &[proxy]).addresses.is_empty()
-                && let Some(step) = exit.denials(self.engine, proxy).pop()
-            {
-                let hop = Flow { client: self.waypoint, port: exit.port, ..*self.flow };
-                return at(Explanation::denied(Step { hidden: None, ..step }), hop, Enforcer::Kernel);
-            }
+        let named = self.detour.named(self.engine);
+        if named.iter().all(|exit| exit.allowed_to(self.engine, &[proxy]).addresses.is_empty())
+            && let Some(exit) = named.first()
+            && let Some(step) = exit.denials(self.engine, proxy).pop()
+        {
+            let hop = Flow { client: self.waypoint, port: exit.port, ..*self.flow };
+            return at(Explanation::denied(Step { hidden: None, ..step }), hop, Enforcer::Kernel);
         }
         let journey = Journey::new(self.engine, Addressing::AnyService, None);
         let hop = |flow: Flow| {

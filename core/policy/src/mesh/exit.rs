@@ -43,7 +43,7 @@ impl Exit {
         self.addresses.intersection(&AddressRanges::of([Cidr::everything(family)]))
     }
 
-    /// Follows the addresses of one family through the tiers. Returns each step that denies some, together with those.
+    /// Follows the addresses of one family through the tiers. Returns each denying step, with the addresses that it denies.
     fn denials_in<K: Key>(
         &self,
         engine: &Engine<K>,

@@ -73,13 +73,7 @@ impl Guard {
             .filter(|(_, rule)| names_tunnel(rule))
             .map(|(_, rule)| builder.copy(&Rule { traffic: None, ..rule.clone() }, Action::Pass))
             .collect();
-        let asking = match direction {
-            Direction::Ingress => {
-                waypoint::instances_of(own.role.waypoints.iter().filter(|it| *it.1).map(|it| it.0))
-            }
-            Direction::Egress => engine.asking_waypoints(),
-        };
-        let asking = asking.map(|pods| builder.passing(vec![pods_with(pods)]));
+        let asking = engine.asking_waypoints().map(|pods| builder.passing(vec![pods_with(pods)]));
         builder.exempt.extend(asking);
         if direction == Direction::Ingress && own.role.member == Member::Waypoint {
             builder.guard_waypoint();

@@ -69,7 +69,7 @@ impl<'a, K: Key> Journey<'a, K> {
             parts.push(self.of_tunnel(&first_hop, direction));
             let Some(waypoint) = &route.waypoint else { return joined(parts) };
             if self.is_entry() {
-                // No pod is at the server's address, so nobody asks for the ingress side.
+                // No pod is at the server's address, so callers skip the ingress side.
                 parts.push(self.of_tunnel(&first_hop, Direction::Ingress));
                 parts.push(self.of_waypoint(flow, waypoint.address));
             } else if waypoint.asks {

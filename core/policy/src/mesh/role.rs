@@ -64,6 +64,8 @@ pub(crate) struct MeshRole {
     pub(crate) asks: bool,
     /// The waypoints that may forward requests to the pod, each with true if it checks them with the agent.
     pub(crate) waypoints: BTreeMap<ObjectName, bool>,
+    /// The pod accepts no tunnels, and a route leads a waypoint that does not ask to it.
+    pub(crate) is_plain_target: bool,
     /// The binding of the pod's first Service.
     pub(crate) usual: Binding,
 }
@@ -81,7 +83,7 @@ impl MeshRole {
 
     /// Returns true if a waypoint that does not ask may connect to the pod without a tunnel.
     pub(crate) fn has_plain_waypoint(&self) -> bool {
-        !self.accepts_tunnels && self.waypoints.values().any(|asks| !asks)
+        self.is_plain_target || !self.accepts_tunnels && self.waypoints.values().any(|asks| !asks)
     }
 
     /// Returns true if a proxy enforces a policy's conditions on requests.
@@ -144,6 +146,8 @@ impl Mesh {
             role.asks = role.gateway.as_ref().is_some_and(|name| self.asks(name));
             return role;
         }
+        role.is_plain_target =
+            !role.accepts_tunnels && self.detours.targets.waypoints_of(pod).any(|it| !self.asks(it));
         let mut bindings = Vec::new();
         for service in self.services.get(namespace).into_iter().flat_map(BTreeMap::values) {
             let has_label = |(key, value): (&String, &String)| has(&pod.labels, (key, value));

@@ -1,10 +1,10 @@
 //! Resolves Istio's routes and ServiceEntries to the [detours](super::detour) that they give to waypoints.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use tartan_model::{Cidr, Name, ObjectName};
+use tartan_model::{Cidr, DomainPattern, Name, NameMatch, ObjectName};
 use tartan_objects::istio::routes::{
     EntryPort, EntryServer, EntryServers, Host, MeshRoute, Parent, RouteKey, RouteRules, ServiceEntry,
 };
@@ -12,11 +12,10 @@ use tartan_objects::label::Labels;
 use tartan_objects::policy::Protocol;
 use tartan_objects::service::{ServicePort, ServiceSpec};
 
-use super::detour::{Destination, Detour, Origin};
-use crate::Selector;
+use super::detour::{Destination, Detour, Origin, name_conditions};
 use crate::engine::{Engine, Key};
 use crate::form::{Ports, TCP};
-use crate::kubernetes::{ports, with_labels, within};
+use crate::kubernetes::ports;
 use crate::ranges::AddressRanges;
 use crate::services::Services;
 
@@ -34,11 +33,30 @@ pub(crate) struct Routing<'a> {
     services: &'a Services,
     namespaces: BTreeMap<&'a Name, Namespace<'a>>,
     entries: Vec<(ObjectName, &'a ServiceEntry)>,
+    by_host: BTreeMap<&'a Host, Vec<(ObjectName, &'a ServiceEntry)>>,
+    /// The patterns of all rules by name.
+    patterns: BTreeSet<&'a str>,
 }
 
 impl<'a> Routing<'a> {
-    pub(crate) fn new(routes: &'a Routes, services: &'a Services) -> Routing<'a> {
-        let mut routing = Routing { routes, services, namespaces: BTreeMap::new(), entries: Vec::new() };
+    pub(crate) fn new<K: Key>(
+        engine: &'a Engine<K>,
+        routes: &'a Routes,
+        services: &'a Services,
+    ) -> Routing<'a> {
+        let mut routing = Routing {
+            routes,
+            services,
+            namespaces: BTreeMap::new(),
+            entries: Vec::new(),
+            by_host: BTreeMap::new(),
+            patterns: BTreeSet::new(),
+        };
+        if !routes.is_empty() {
+            routing
+                .patterns
+                .extend(name_conditions(engine).flat_map(NameMatch::patterns).map(DomainPattern::as_str));
+        }
         for (RouteKey { namespace, name, .. }, route) in routes {
             let own = routing.namespaces.entry(namespace).or_default();
             match route.as_ref() {
@@ -46,6 +64,9 @@ impl<'a> Routing<'a> {
                 MeshRoute::Workload(server) => own.workloads.push(server),
                 MeshRoute::Entry(entry) => {
                     let name = ObjectName { namespace: Some(namespace.clone()), name: name.clone() };
+                    for host in &entry.hosts {
+                        routing.by_host.entry(host).or_default().push((name.clone(), entry));
+                    }
                     routing.entries.push((name, entry));
                 }
             }
@@ -127,17 +148,13 @@ impl<'a> Routing<'a> {
     fn servers_of(&self, host: &Host, written: Option<u16>, used: u16) -> Vec<Destination> {
         let is_chosen = |port: u16, count: usize| written.map_or(count == 1 || port == used, |it| it == port);
         let mut all = Vec::new();
-        if let Some(name) = host.service()
-            && let Some(spec) = self.services.get(&name)
-        {
+        if let Some((name, spec)) = host.service().and_then(|name| self.services.get(&name)) {
             for port in spec.ports.iter().filter(|port| is_chosen(port.port, spec.ports.len())) {
-                all.extend(self.other_servers(&name, spec, port));
-                all.extend(pods(&name, &spec.selector, ports(&port.target)));
+                all.extend(self.other_servers(name, spec, port));
+                all.extend(pods(name, &spec.selector, ports(&port.target)));
             }
         }
-        for (name, entry) in
-            self.entries.iter().filter(|(_, it)| it.hosts.iter().any(|own| own.overlaps(host)))
-        {
+        for (name, entry) in self.by_host.get(host).into_iter().flatten() {
             for port in entry.ports.iter().filter(|port| is_chosen(port.number, entry.ports.len())) {
                 all.extend(self.entry_servers(name, entry, port));
             }
@@ -148,9 +165,7 @@ impl<'a> Routing<'a> {
     /// Returns the servers of a Service's port, apart from the pods that its selector matches.
     fn other_servers(&self, name: &ObjectName, spec: &ServiceSpec, port: &ServicePort) -> Vec<Destination> {
         if spec.selector.is_empty() {
-            let backends = self.services.backends(name).unwrap_or_default().iter();
-            let tcp = backends.filter(|backend| backend.protocol == TCP);
-            return tcp.map(|backend| at(backend.address, backend.port.unwrap_or(port.port))).collect();
+            return self.backends(name, port.port);
         }
         let (port_name, target_port) = match ports(&port.target) {
             Ports::Range(number, _) => (port.name.clone(), number),
@@ -189,20 +204,56 @@ impl<'a> Routing<'a> {
         })
     }
 
+    fn backends(&self, service: &ObjectName, port: u16) -> Vec<Destination> {
+        let all = self.services.backends(service).unwrap_or_default().iter();
+        let tcp = all.filter(|backend| backend.protocol == TCP);
+        tcp.map(|backend| Destination::Address((backend.address, backend.port.unwrap_or(port)).into()))
+            .collect()
+    }
+
+    /// Returns the servers at an address or a name that an entry lists. Unix sockets are skipped.
     fn listed(&self, server: &EntryServer, port: &EntryPort) -> Vec<Destination> {
         let port = server.ports.get(&port.name).copied().unwrap_or(target(port));
+        let mut all = Vec::new();
+        for (name, spec) in self.services_at(&server.address) {
+            if spec.selector.is_empty() {
+                all.extend(self.backends(name, port));
+            } else if spec.no_address.is_some() {
+                all.extend(pods(name, &spec.selector, Ports::Range(port, port)));
+            } else {
+                let served = spec.ports.iter().filter(|it| it.port == port);
+                all.extend(served.filter_map(|it| pods(name, &spec.selector, ports(&it.target))));
+            }
+        }
+        if !all.is_empty() {
+            return all;
+        }
         if let Ok(address) = server.address.parse() {
-            return vec![at(address, port)];
+            return vec![Destination::Address(SocketAddr::new(address, port))];
         }
-        if let Some(name) = Host::new(&server.address, "default").service()
-            && let Some(spec) = self.services.get(&name)
-        {
-            let served = spec.ports.iter().filter(|it| it.port == port);
-            return served.filter_map(|it| pods(&name, &spec.selector, ports(&it.target))).collect();
+        // A wildcard stands for the names that rules tell apart, and for one that they do not mention.
+        let mut names = vec![server.address.as_str()];
+        if let Some(suffix) = server.address.strip_prefix('*') {
+            names.extend(self.patterns.iter().filter(|pattern| pattern.ends_with(suffix)));
         }
-        // Only a rule with a wildcard allows all names that a wildcard host stands for. A Unix socket is no name.
-        let name = server.address.replace('*', "any-name").parse().ok();
-        name.map(|name| Destination::Name(name, port)).into_iter().collect()
+        let names = names.into_iter().filter_map(|name| name.replace('*', "any-name").parse().ok());
+        names.map(|name| Destination::Name(name, port)).collect()
+    }
+
+    /// Returns the Services with this cluster IP, or those that the cluster's DNS may find for this name or for one of their pods.
+    fn services_at(&self, address: &str) -> Vec<(&'a ObjectName, &'a ServiceSpec)> {
+        if let Ok(address) = address.parse::<IpAddr>() {
+            return self.services.iter().filter(|(_, spec)| spec.addresses.contains(&address)).collect();
+        }
+        let labels = address.trim_end_matches('.').split('.').take_while(|label| *label != "svc");
+        match Vec::from_iter(labels).as_slice() {
+            [name] => self.services.iter().filter(|(own, _)| own.name.as_str() == *name).collect(),
+            [name, namespace] | [_, name, namespace] => {
+                let name = format!("{namespace}/{name}").parse().ok();
+                name.and_then(|name| self.services.get(&name)).into_iter().collect()
+            }
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -215,13 +266,8 @@ fn target(port: &EntryPort) -> u16 {
     if port.target_port == 0 { port.number } else { port.target_port }
 }
 
-fn at(address: IpAddr, port: u16) -> Destination {
-    Destination::Address((address, port).into())
-}
-
 /// Returns the pods with these labels in the namespace of `owner`. Without labels, there are none.
 fn pods(owner: &ObjectName, labels: &BTreeMap<String, String>, port: Ports) -> Option<Destination> {
     let namespace = owner.namespace.clone().filter(|_| !labels.is_empty())?;
-    let selector = with_labels(labels, within(&namespace, Selector::All));
-    Some(Destination::Pods { namespace, selector, port })
+    Some(Destination::Pods { namespace, labels: labels.clone(), port })
 }

@@ -21,7 +21,7 @@ use crate::index::Slot;
 use crate::kubernetes::ports;
 use crate::labels::POOLS;
 use crate::mesh::asking::AskingWaypoints;
-use crate::mesh::detour::Detours;
+use crate::mesh::detour::{Detour, Detours, Origin};
 use crate::mesh::detour_journey::DetourJourney;
 use crate::mesh::hazards;
 use crate::mesh::ports::target_ports;
@@ -91,7 +91,7 @@ impl<K: Key> Rulebook<K> {
         if !std::mem::take(&mut self.are_detours_stale) {
             return;
         }
-        let all = Routing::new(&self.routes, &self.services).detours(&self.engine);
+        let all = Routing::new(&self.engine, &self.routes, &self.services).detours(&self.engine);
         if !all.is_empty() || !self.engine.detours().all.is_empty() {
             self.invalidation = CacheInvalidation::All;
             self.engine.set_detours(Detours::new(&self.engine, all));
@@ -118,7 +118,7 @@ impl<K: Key> Rulebook<K> {
     pub fn detour_rules(&self, flow: &Flow, waypoint: IpAddr, certificate: &Certificate) -> RequestRules {
         let journey = Journey::new(&self.engine, Addressing::Packet, None);
         let (mut all, mut known) = (RequestRules::default(), BTreeSet::new());
-        for detour in self.engine.detours().at(SocketAddr::new(flow.server, flow.port)) {
+        for detour in self.detours_of(waypoint, SocketAddr::new(flow.server, flow.port)) {
             if let Some(step) =
                 (DetourJourney { engine: &self.engine, detour, flow, waypoint }).denial_of_names(&journey)
             {
@@ -135,8 +135,21 @@ impl<K: Key> Rulebook<K> {
     }
 
     /// Returns true if a route or a ServiceEntry leads a waypoint's requests for this address to other servers.
-    pub fn has_detour(&self, server: SocketAddr) -> bool {
-        self.engine.detours().at(server).next().is_some()
+    pub fn has_detour(&self, waypoint: IpAddr, server: SocketAddr) -> bool {
+        self.detours_of(waypoint, server).next().is_some()
+    }
+
+    fn detours_of(&self, waypoint: IpAddr, server: SocketAddr) -> impl Iterator<Item = &Detour> {
+        let name = pod_at(&self.engine, waypoint).and_then(|(slot, _)| self.engine.role_at(slot).gateway);
+        self.detours_at(server).filter(move |detour| Some(&detour.waypoint) == name.as_ref())
+    }
+
+    /// A ServiceEntry cannot take the address of a Service.
+    fn detours_at(&self, server: SocketAddr) -> impl Iterator<Item = &Detour> {
+        let is_chosen = move |detour: &&Detour| {
+            matches!(detour.origin, Origin::Service(_)) || self.services.find_by_address(server).is_none()
+        };
+        self.engine.detours().at(server).filter(is_chosen)
     }
 
     /// Returns what a user's query means. A pod's name stands for the way in which clients usually reach its port.
@@ -229,7 +242,7 @@ impl<K: Key> Rulebook<K> {
             (pod.map(|pod| &pod.namespace).ok_or(server.ip()), workload(server.ip(), pod), server.port())
         };
         let mut known = BTreeSet::from_iter(servers.iter().map(class));
-        for detour in self.engine.detours().at(service) {
+        for detour in self.detours_at(service) {
             let others = detour.servers(&self.engine, service.ip()).into_iter();
             servers.extend(others.filter(|server| known.insert(class(server))));
         }

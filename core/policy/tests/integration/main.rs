@@ -14,6 +14,7 @@ mod case_runner;
 mod engine;
 mod paths;
 mod real_istio;
+mod real_routes;
 mod reference;
 mod reference_calls;
 mod reference_properties;

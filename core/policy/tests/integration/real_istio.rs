@@ -116,7 +116,7 @@ pub(crate) fn cluster(policies: &[[&str; 3]], is_asking: bool) -> Cluster {
     cluster
 }
 
-fn address(cluster: &Cluster, pod: &str) -> IpAddr {
+pub(crate) fn address(cluster: &Cluster, pod: &str) -> IpAddr {
     cluster.pods.iter().find(|it| it.name.to_string() == pod).unwrap().addresses[0]
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
+use tartan_objects::istio::{GATEWAY_NAME, HBONE, MANAGED, USE_WAYPOINT};
 use tartan_scenarios::{Lab, holds_within, inside, run as run_program, wait_until};
 
 use crate::stage::{RANGES, SYNC_TIMEOUT, answers, netns, on_1_20, on_newest, wait_until_full};
@@ -102,7 +103,7 @@ fn foreign_definition(api_version: &str, kind: &str, scope: &str) -> Value {
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     let version =
         json!({"name": version, "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}});
-    let plural = kind.to_lowercase().replace("policy", "policies");
+    let plural = kind.to_lowercase().replace("policy", "policies").replace("entry", "entries");
     // The API server requires this annotation in groups below `k8s.io`.
     let annotations = json!({"api-approved.kubernetes.io": "unapproved, only for tests"});
     json!({
@@ -183,6 +184,39 @@ fn istio_policies_are_enforced_in_a_service_mesh() {
         assert!(answers(&netns(agents, "foe"), web), "Istio policies apply only to TCP");
         run(&mut agents.control().kubectl(&["delete", "authorizationpolicies", "to-web"])).unwrap();
         wait_until("both pods are allowed again", SYNC_TIMEOUT, || verdicts() == [true; 2]);
+    });
+}
+
+#[test]
+fn a_waypoint_that_leads_to_a_denied_server_is_closed_without_a_service_mesh() {
+    on_newest("routes", &RANGES, &[], |agents| {
+        agents.write(&[foreign_definition("networking.istio.io/v1", "ServiceEntry", "Namespaced")]).unwrap();
+        let labels = [MANAGED, (GATEWAY_NAME, "waypoint")];
+        let waypoint = agents.add_pod("n1", "waypoint", &labels).unwrap().addresses[0];
+        agents.add_pod("n2", "client", &[("app", "client"), ("istio.io/dataplane-mode", "ambient")]).unwrap();
+        wait_until_full(agents);
+        let tunnel = SocketAddr::new(waypoint, HBONE);
+        let _listener = inside(&netns(agents, "waypoint"), || TcpListener::bind(tunnel)).unwrap();
+        let connect = || TcpStream::connect_timeout(&tunnel, Duration::from_millis(200)).is_ok();
+        let is_open = || inside(&netns(agents, "client"), connect);
+        let allowed = json!({"to": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["192.0.2.0/24"]}}]});
+        let policy = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": {"name": "out", "namespace": "default"},
+            "spec": {"podSelector": {"matchLabels": {"app": "client"}}, "policyTypes": ["Egress"], "egress": [allowed]},
+        });
+        let entry = |address: &str| {
+            json!({
+                "apiVersion": "networking.istio.io/v1", "kind": "ServiceEntry",
+                "metadata": {"name": "out", "namespace": "default", "labels": {USE_WAYPOINT: "waypoint"}},
+                "spec": {"ports": [{"number": 80}], "resolution": "STATIC", "endpoints": [{"address": address}]},
+            })
+        };
+        agents.write(&[policy]).unwrap();
+        wait_until("the kind is served", SYNC_TIMEOUT, || agents.write(&[entry("192.0.2.1")]).is_ok());
+        wait_until("the waypoint is closed", NEW_KIND_TIMEOUT, || !is_open());
+        agents.write(&[entry("198.51.100.1")]).unwrap();
+        wait_until("the waypoint is open", SYNC_TIMEOUT, is_open);
     });
 }
 

@@ -15,6 +15,8 @@ const CAPABILITIES: u64 = 1 << 10 | 1 << 12 | 1 << 13 | 1 << 21;
 /// `apps/tartand/tests/integration/kube/rights.rs` checks that agents use all their permissions.
 const RARE: [&str; 8] =
     ["addressblocks", "blockaffinities", "delete", "endpoints", "events", "get", "ipamblocks", "services"];
+/// The API groups that agents read only in a cluster with a waypoint.
+const OF_WAYPOINTS: [&str; 2] = ["networking.istio.io", "gateway.networking.k8s.io"];
 /// The prefix of the pseudo-resources for tiered policies. Only Calico's own API server checks permissions on them.
 const TIER_PREFIX: &str = "tier.";
 
@@ -50,6 +52,7 @@ fn agents_use_all_their_common_api_permissions() {
         serde_json::from_str::<Value>(&role).unwrap()
     });
     let rules = roles.iter().flat_map(|role| role["rules"].as_array().unwrap());
+    let rules = rules.filter(|rule| !OF_WAYPOINTS.iter().any(|group| rule["apiGroups"][0] == *group));
     let granted: Vec<Right> = rules.flat_map(Right::in_rule).collect();
     let log = cluster.control().folder().join("audit.log");
     let mut unused = Vec::new();

@@ -157,7 +157,9 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         server.put("/api/v1/nodes/n-1", json!({}));
         server.put("/api/v1/nodes/old", json!({"metadata": {"labels": {"tartan.dev/agent": "disabled"}}}));
         let containers = json!([{"name": "web", "image": "web"}]);
-        let pod = json!({"spec": {"nodeName": "n-1", "containers": containers}});
+        // A waypoint makes agents watch Istio's routes.
+        let metadata = json!({"labels": {"gateway.istio.io/managed": "istio.io-mesh-controller"}});
+        let pod = json!({"metadata": metadata, "spec": {"nodeName": "n-1", "containers": containers}});
         server.put("/api/v1/namespaces/default/pods/web", pod);
         server.put("/api/v1/namespaces/tartan-system/configmaps/tartan-change-feed", json!({}));
         claim_block(&server, 9, "other");

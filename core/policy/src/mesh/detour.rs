@@ -15,6 +15,7 @@ use crate::Selector;
 use crate::engine::{Engine, Key};
 use crate::form::{Endpoint, Ports, Rule};
 use crate::kubernetes::with_labels;
+use crate::labels::LabelMap;
 use crate::ranges::AddressRanges;
 
 /// One port of a Service or ServiceEntry that uses a waypoint.
@@ -38,7 +39,7 @@ pub(crate) enum Origin {
 pub(crate) enum Destination {
     Pods {
         namespace: Name,
-        labels: BTreeMap<String, String>,
+        labels: LabelMap,
         port: Ports,
     },
     Address(SocketAddr),
@@ -115,7 +116,7 @@ pub(crate) struct Detours {
 /// The pods to which detours lead, each with the waypoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Targets {
-    by_labels: BTreeMap<Name, BTreeSet<(BTreeMap<String, String>, ObjectName)>>,
+    by_labels: BTreeMap<Name, BTreeSet<(LabelMap, ObjectName)>>,
     by_address: BTreeMap<ObjectName, AddressRanges>,
 }
 

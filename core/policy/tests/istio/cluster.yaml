@@ -54,7 +54,7 @@ metadata:
   namespace: "amb"
   labels: {"app": "frontend"}
 spec: {"serviceAccountName": "frontend"}
-status: {"podIPs": [{"ip": "10.244.1.6"}]}
+status: {"podIPs": [{"ip": "10.244.2.5"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -63,7 +63,7 @@ metadata:
   namespace: "amb"
   labels: {"app": "other"}
 spec: {"serviceAccountName": "other"}
-status: {"podIPs": [{"ip": "10.244.2.9"}]}
+status: {"podIPs": [{"ip": "10.244.1.10"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -72,7 +72,7 @@ metadata:
   namespace: "amb"
   labels: {"app": "web"}
 spec: {"serviceAccountName": "web"}
-status: {"podIPs": [{"ip": "10.244.2.5"}]}
+status: {"podIPs": [{"ip": "10.244.1.6"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -81,7 +81,7 @@ metadata:
   namespace: "edge"
   labels: {"gateway.istio.io/managed": "istio.io-gateway-controller", "gateway.networking.k8s.io/gateway-class-name": "istio", "gateway.networking.k8s.io/gateway-name": "edge", "istio.io/dataplane-mode": "none", "sidecar.istio.io/inject": "false"}
 spec: {"serviceAccountName": "edge-istio"}
-status: {"podIPs": [{"ip": "10.244.2.12"}]}
+status: {"podIPs": [{"ip": "10.244.2.11"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -90,7 +90,7 @@ metadata:
   namespace: "ops"
   labels: {"gateway.istio.io/managed": "istio.io-mesh-controller", "gateway.networking.k8s.io/gateway-class-name": "istio-waypoint", "gateway.networking.k8s.io/gateway-name": "waypoint", "istio.io/dataplane-mode": "none", "sidecar.istio.io/inject": "false"}
 spec: {"serviceAccountName": "waypoint"}
-status: {"podIPs": [{"ip": "10.244.2.11"}]}
+status: {"podIPs": [{"ip": "10.244.2.10"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -99,7 +99,7 @@ metadata:
   namespace: "plain"
   labels: {"app": "client"}
 spec: {"serviceAccountName": "client"}
-status: {"podIPs": [{"ip": "10.244.1.9"}]}
+status: {"podIPs": [{"ip": "10.244.2.8"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -109,7 +109,7 @@ metadata:
   labels: {"app": "frontend", "networking.istio.io/tunnel": "http", "security.istio.io/tlsMode": "istio"}
   annotations: {"sidecar.istio.io/status": "{}"}
 spec: {"serviceAccountName": "frontend"}
-status: {"podIPs": [{"ip": "10.244.1.8"}]}
+status: {"podIPs": [{"ip": "10.244.2.7"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -119,7 +119,7 @@ metadata:
   labels: {"app": "web", "networking.istio.io/tunnel": "http", "security.istio.io/tlsMode": "istio"}
   annotations: {"sidecar.istio.io/status": "{}"}
 spec: {"serviceAccountName": "web"}
-status: {"podIPs": [{"ip": "10.244.2.8"}]}
+status: {"podIPs": [{"ip": "10.244.1.9"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -128,7 +128,7 @@ metadata:
   namespace: "svc"
   labels: {"app": "web"}
 spec: {"serviceAccountName": "web"}
-status: {"podIPs": [{"ip": "10.244.2.7"}]}
+status: {"podIPs": [{"ip": "10.244.1.8"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -137,7 +137,7 @@ metadata:
   namespace: "way"
   labels: {"app": "frontend"}
 spec: {"serviceAccountName": "frontend"}
-status: {"podIPs": [{"ip": "10.244.1.7"}]}
+status: {"podIPs": [{"ip": "10.244.2.6"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -146,7 +146,7 @@ metadata:
   namespace: "way"
   labels: {"gateway.istio.io/managed": "istio.io-mesh-controller", "gateway.networking.k8s.io/gateway-class-name": "istio-waypoint", "gateway.networking.k8s.io/gateway-name": "waypoint", "istio.io/dataplane-mode": "none", "istio.io/waypoint-for": "all", "sidecar.istio.io/inject": "false"}
 spec: {"serviceAccountName": "waypoint"}
-status: {"podIPs": [{"ip": "10.244.2.10"}]}
+status: {"podIPs": [{"ip": "10.244.2.9"}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -155,21 +155,21 @@ metadata:
   namespace: "way"
   labels: {"app": "web"}
 spec: {"serviceAccountName": "web"}
-status: {"podIPs": [{"ip": "10.244.2.6"}]}
+status: {"podIPs": [{"ip": "10.244.1.7"}]}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: "web"
   namespace: "amb"
-spec: {"clusterIP": "10.96.250.109", "selector": {"app": "web"}, "ports": [{"name": "http", "port": 80, "protocol": "TCP", "targetPort": 8080}, {"name": "tcp", "port": 5432, "protocol": "TCP", "targetPort": 5432}]}
+spec: {"clusterIP": "10.96.255.185", "selector": {"app": "web"}, "ports": [{"name": "http", "port": 80, "protocol": "TCP", "targetPort": 8080}, {"name": "tcp", "port": 5432, "protocol": "TCP", "targetPort": 5432}]}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: "web"
   namespace: "way"
-spec: {"clusterIP": "10.96.56.191", "selector": {"app": "web"}, "ports": [{"name": "http", "port": 80, "protocol": "TCP", "targetPort": 8080}, {"name": "tcp", "port": 5432, "protocol": "TCP", "targetPort": 5432}]}
+spec: {"clusterIP": "10.96.249.98", "selector": {"app": "web"}, "ports": [{"name": "http", "port": 80, "protocol": "TCP", "targetPort": 8080}, {"name": "tcp", "port": 5432, "protocol": "TCP", "targetPort": 5432}]}
 ---
 apiVersion: v1
 kind: Service
@@ -177,11 +177,11 @@ metadata:
   name: "web"
   namespace: "svc"
   labels: {"istio.io/use-waypoint": "waypoint", "istio.io/use-waypoint-namespace": "ops"}
-spec: {"clusterIP": "10.96.32.143", "selector": {"app": "web"}, "ports": [{"name": "http", "port": 80, "protocol": "TCP", "targetPort": 8080}, {"name": "tcp", "port": 5432, "protocol": "TCP", "targetPort": 5432}]}
+spec: {"clusterIP": "10.96.220.233", "selector": {"app": "web"}, "ports": [{"name": "http", "port": 80, "protocol": "TCP", "targetPort": 8080}, {"name": "tcp", "port": 5432, "protocol": "TCP", "targetPort": 5432}]}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: "web"
   namespace: "side"
-spec: {"clusterIP": "10.96.167.233", "selector": {"app": "web"}, "ports": [{"name": "http", "port": 80, "protocol": "TCP", "targetPort": 8080}, {"name": "tcp", "port": 5432, "protocol": "TCP", "targetPort": 5432}]}
+spec: {"clusterIP": "10.96.119.150", "selector": {"app": "web"}, "ports": [{"name": "http", "port": 80, "protocol": "TCP", "targetPort": 8080}, {"name": "tcp", "port": 5432, "protocol": "TCP", "targetPort": 5432}]}

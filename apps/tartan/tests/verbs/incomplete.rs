@@ -37,6 +37,14 @@ fn removing_a_forwarding_policy_does_not_pass_the_check() {
 }
 
 #[test]
+fn adding_a_service_entry_does_not_pass_the_check() {
+    let entry = "{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: out}, spec: {hosts: [example.org]}}";
+    let new = format!("{PODS}---\n{entry}\n");
+    assert_eq!(check(PODS, &new), 3);
+    assert_eq!(check(&new, &new), 0);
+}
+
+#[test]
 fn a_verdict_that_depends_on_forwarding_is_unknown() {
     assert_eq!(test(HOST, "db:80", "allow"), 0);
     assert_eq!(test(&format!("{HOST}{}", forwarding()), "db:80", "allow"), 3);

@@ -198,15 +198,22 @@ impl Detours {
         })
     }
 
-    /// Returns the ServiceEntry that takes a client's connections to an address, or to a name.
-    pub(crate) fn entry(&self, server: SocketAddr, name: Option<&DomainName>) -> Option<&ObjectName> {
+    /// Returns the ServiceEntry that takes a client's connections to an address, or to a name. One in the client's namespace
+    /// comes first.
+    pub(crate) fn entry(
+        &self,
+        home: Option<&Name>,
+        server: SocketAddr,
+        name: Option<&DomainName>,
+    ) -> Option<&ObjectName> {
         let host = name.map(|name| Host::new(name.as_str(), "default"));
-        let mut of_port = self.all.iter().filter(|detour| detour.port == server.port());
-        of_port.find_map(|detour| {
+        let of_port = self.all.iter().filter(|detour| detour.port == server.port());
+        let matching = of_port.filter_map(|detour| {
             let Origin::Entry(entry, hosts) = &detour.origin else { return None };
             let is_named = host.as_ref().is_some_and(|host| hosts.iter().any(|own| own.overlaps(host)));
             (is_named || detour.addresses.contains(server.ip())).then_some(entry)
-        })
+        });
+        matching.min_by_key(|entry| entry.namespace.as_ref() != home)
     }
 }
 

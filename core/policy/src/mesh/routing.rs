@@ -88,7 +88,13 @@ impl<'a> Routing<'a> {
             let addresses = AddressRanges::of(spec.addresses.iter().copied().map(Cidr::host));
             for port in spec.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
                 let mut destinations = self.other_servers(name, spec, port);
-                destinations.extend(self.routed((name, &hosts), port.port, &waypoint));
+                for destination in self.routed((name, &hosts), (&addresses, port.port), &waypoint) {
+                    match destination {
+                        // The Service's own address leads to the pods of one of its ports.
+                        Destination::Original(_, used) => destinations.extend(self.of_port(name, spec, used)),
+                        other => destinations.push(other),
+                    }
+                }
                 let (origin, waypoint, addresses) =
                     (Origin::Service(name.clone()), waypoint.clone(), addresses.clone());
                 all.push(Detour { origin, waypoint, addresses, port: port.port, destinations });
@@ -96,13 +102,14 @@ impl<'a> Routing<'a> {
         }
         for (name, entry) in &self.entries {
             let Some(waypoint) = waypoint_of(engine, name, &entry.labels) else { continue };
+            let addresses = AddressRanges::of(entry.addresses.iter().copied());
             for port in &entry.ports {
                 let mut destinations = self.entry_servers(name, entry, port);
-                destinations.extend(self.routed((name, &entry.hosts), port.number, &waypoint));
+                destinations.extend(self.routed((name, &entry.hosts), (&addresses, port.number), &waypoint));
                 all.push(Detour {
                     origin: Origin::Entry(name.clone(), entry.hosts.clone()),
                     waypoint: waypoint.clone(),
-                    addresses: AddressRanges::of(entry.addresses.iter().copied()),
+                    addresses: addresses.clone(),
                     port: port.number,
                     destinations,
                 });
@@ -117,7 +124,7 @@ impl<'a> Routing<'a> {
     fn routed(
         &self,
         (name, hosts): (&ObjectName, &[Host]),
-        port: u16,
+        used @ (_, port): (&AddressRanges, u16),
         waypoint: &ObjectName,
     ) -> Vec<Destination> {
         let is_parent = |(parent, only): &(Parent, Option<u16>)| {
@@ -138,26 +145,45 @@ impl<'a> Routing<'a> {
                 }
             }
             for (host, written) in backends {
-                all.extend(self.servers_of(host, *written, port));
+                all.extend(self.servers_of(host, *written, used));
             }
         }
         all
     }
 
     /// Returns the servers of a route's destination. Without a port, that is its only one, or else the one that the client used.
-    fn servers_of(&self, host: &Host, written: Option<u16>, used: u16) -> Vec<Destination> {
+    fn servers_of(
+        &self,
+        host: &Host,
+        written: Option<u16>,
+        (addresses, used): (&AddressRanges, u16),
+    ) -> Vec<Destination> {
         let is_chosen = |port: u16, count: usize| written.map_or(count == 1 || port == used, |it| it == port);
         let mut all = Vec::new();
         if let Some((name, spec)) = host.service().and_then(|name| self.services.get(&name)) {
             for port in spec.ports.iter().filter(|port| is_chosen(port.port, spec.ports.len())) {
-                all.extend(self.other_servers(name, spec, port));
-                all.extend(pods(name, &spec.selector, ports(&port.target)));
+                all.extend(self.of_port(name, spec, port.port));
             }
         }
         for (name, entry) in self.by_host.get(host).into_iter().flatten() {
             for port in entry.ports.iter().filter(|port| is_chosen(port.number, entry.ports.len())) {
-                all.extend(self.entry_servers(name, entry, port));
+                if entry.servers == EntryServers::Original {
+                    let port = if port.target_port == 0 { used } else { port.target_port };
+                    all.push(Destination::Original(addresses.clone(), port));
+                } else {
+                    all.extend(self.entry_servers(name, entry, port));
+                }
             }
+        }
+        all
+    }
+
+    /// Returns all servers of a Service's TCP port.
+    fn of_port(&self, name: &ObjectName, spec: &ServiceSpec, number: u16) -> Vec<Destination> {
+        let mut all = Vec::new();
+        for port in spec.ports.iter().filter(|port| (port.protocol, port.port) == (Protocol::Tcp, number)) {
+            all.extend(self.other_servers(name, spec, port));
+            all.extend(pods(name, &spec.selector, ports(&port.target)));
         }
         all
     }

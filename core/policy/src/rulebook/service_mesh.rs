@@ -161,8 +161,12 @@ impl<K: Key> Rulebook<K> {
             Party::Name(name) => Some(name),
             Party::Address(_) | Party::Node(_) => None,
         };
-        let entry =
-            self.engine.detours().entry(server, name).filter(|_| pod_at(&self.engine, flow.server).is_none());
+        let home = pod_at(&self.engine, flow.client).and_then(|(_, pod)| pod.namespace.as_ref());
+        let entry = self
+            .engine
+            .detours()
+            .entry(home, server, name)
+            .filter(|_| pod_at(&self.engine, flow.server).is_none());
         entry.map_or(Addressing::Pod, |entry| Addressing::Entry(entry.clone()))
     }
 

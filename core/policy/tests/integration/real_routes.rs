@@ -241,6 +241,45 @@ fn only_routes_that_the_waypoint_uses_close_it() {
 }
 
 #[test]
+fn a_route_to_an_entry_without_resolution_leads_to_the_address_that_the_client_used() {
+    let objects = [
+        (
+            "ServiceEntry",
+            "way",
+            "hosts: [out.example], addresses: [172.30.255.254], ports: [{number: 80}], \
+            resolution: STATIC, endpoints: [{address: 192.0.2.1}]",
+        ),
+        ("ServiceEntry", "plain", "hosts: [any.example], ports: [{number: 80}], resolution: NONE"),
+        (
+            "VirtualService",
+            "way",
+            "hosts: [out.example], http: [{route: [{destination: {host: any.example}}]}]",
+        ),
+    ];
+    let [entry, any, rules] = objects.map(|(kind, namespace, spec)| {
+        let metadata = format!("metadata: {{name: out, namespace: {namespace}}}");
+        format!("{{apiVersion: networking.istio.io/v1, kind: {kind}, {metadata}, spec: {{{spec}}}}}")
+    });
+    assert!(is_open(&[&entry, &any]));
+    assert!(!is_open(&[&entry, &any, &rules]));
+}
+
+#[test]
+fn a_name_means_the_entry_in_the_clients_namespace() {
+    let entry = |namespace: &str, server: &str| {
+        format!(
+            "{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: out, namespace: {namespace}, \
+             labels: {{istio.io/use-waypoint: waypoint}}}}, spec: {{hosts: [out.example], ports: [{{number: 80}}], \
+             resolution: STATIC, endpoints: [{{address: {server}}}]}}}}"
+        )
+    };
+    let site = site("egress-denies-outside", &[&entry("ops", "192.0.2.1"), &entry("way", "172.30.255.254")]);
+    let asked =
+        query(Party::Pod("way/frontend".parse().unwrap()), Party::Name("out.example".parse().unwrap()), 80);
+    assert_eq!(site.explain(&asked).unwrap().verdict, Verdict::Deny);
+}
+
+#[test]
 fn a_wildcard_entry_leads_to_the_names_that_the_waypoint_may_reach() {
     let entry = "{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: out, namespace: way}, \
         spec: {hosts: ['*.example.com'], ports: [{number: 80}], resolution: DYNAMIC_DNS}}";

@@ -38,6 +38,11 @@ pub(crate) fn compare(from: &Path, to: &Path) -> Result<Plan> {
     let before = with_all_tiers(OfflineCluster::with_replicas(&old.objects, None).with_routes(&old.routes))?;
     let after = with_all_tiers(OfflineCluster::with_replicas(&new.objects, None).with_routes(&new.routes))?;
     let mut plan = of_sites(&before, &after);
+    let [old_routes, new_routes] = [old.routes, new.routes].map(BTreeMap::from_iter);
+    if old_routes != new_routes {
+        let what = "the connections that changed routes or ServiceEntries carry; check them with `tartan policy test -f`";
+        plan.not_compared.push(what.into());
+    }
     let (old, new) = (old.objects, new.objects);
     let changed = changed_objects(&old, &new);
     if plan.verdicts.is_empty() && !changed.is_empty() {

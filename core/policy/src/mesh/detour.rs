@@ -106,7 +106,7 @@ impl Destination {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Detours {
     pub(crate) all: Vec<Detour>,
-    /// The servers outside the cluster that each waypoint leads to, as far as its own egress policies allow them.
+    /// For each waypoint, the outside servers that its detours include and its egress policies allow.
     pub(crate) exits: BTreeMap<ObjectName, Vec<Exit>>,
     /// The namespaces whose waypoints lead to pods in other namespaces.
     pub(crate) shared: BTreeSet<String>,

@@ -119,8 +119,8 @@ impl<'a> Routing<'a> {
         all
     }
 
-    /// Returns where routes lead the requests for a Service or ServiceEntry. A waypoint uses only those of that object's
-    /// namespace and of its own, and does not apply the destination's routes again (Istio, `listener_waypoint.go`).
+    /// Returns the destinations of the routes for a Service or ServiceEntry. Only routes in that object's namespace or in the
+    /// waypoint's namespace apply. A destination's own routes are not followed (Istio, `listener_waypoint.go`).
     fn routed(
         &self,
         (name, hosts): (&ObjectName, &[Host]),

@@ -20,6 +20,9 @@ pub const PROXY_LABEL: &str = "tartan.dev/proxy";
 pub const USE_WAYPOINT: &str = "istio.io/use-waypoint";
 /// The label with the waypoint's namespace, if the waypoint is in a different namespace.
 pub const WAYPOINT_NAMESPACE: &str = "istio.io/use-waypoint-namespace";
+/// The labels with the name and the namespace of a second waypoint, which gets a share of a Service's connections.
+pub const CANARY: &str = "istio.io/use-waypoint-canary";
+pub const CANARY_NAMESPACE: &str = "istio.io/use-waypoint-canary-namespace";
 /// The label of a waypoint that says which addresses it serves: `service`, `workload` or `all`.
 pub const WAYPOINT_FOR: &str = "istio.io/waypoint-for";
 /// The agent's name among the extension providers of Istio's mesh configuration.

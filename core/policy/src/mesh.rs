@@ -18,6 +18,7 @@ pub(crate) mod restoring;
 pub(crate) mod role;
 pub(crate) mod route;
 pub(crate) mod routing;
+mod visibility;
 pub(crate) mod waypoint;
 
 pub use journey::Journey;

@@ -59,10 +59,16 @@ rules:
   verbs: [get, list, watch]
 # To know where Istio's waypoints forward requests to.
 - apiGroups: [networking.istio.io]
-  resources: [serviceentries, virtualservices, workloadentries]
+  resources: [destinationrules, serviceentries, virtualservices, workloadentries]
   verbs: [get, list, watch]
 - apiGroups: [gateway.networking.k8s.io]
   resources: [grpcroutes, httproutes, tcproutes, tlsroutes]
+  verbs: [get, list, watch]
+- apiGroups: [gateway.networking.x-k8s.io]
+  resources: [xbackends]
+  verbs: [get, list, watch]
+- apiGroups: [inference.networking.k8s.io]
+  resources: [inferencepools]
   verbs: [get, list, watch]
 - apiGroups: [projectcalico.org, crd.projectcalico.org]
   resources:

@@ -15,8 +15,9 @@ mod trace;
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_api::explain::{Explain, Explanation, Party};
+use tartan_model::ObjectName;
 use tartan_policy::explain::Flow;
-use tartan_policy::mesh::Addressing;
+use tartan_policy::mesh::{Addressing, Journey};
 
 use crate::lookups::{self, Age};
 use crate::query::resolve::{self, ExplainError};
@@ -55,7 +56,7 @@ pub fn explain(
 }
 
 /// Explains a connection to a Service by that to its first backend that is denied, or else to its first backend. Returns
-/// `None` if there is no backend.
+/// `None` if there is no backend, and no waypoint leads elsewhere.
 ///
 /// # Errors
 /// See [`explain`].
@@ -65,6 +66,11 @@ pub fn explain_service(
     ServiceTargets { service: name, endpoints: backends, entry, doubt, .. }: &ServiceTargets,
     routing: &impl RoutingState,
 ) -> Result<Option<Explanation>, ExplainError> {
+    if backends.is_empty() {
+        return Ok(
+            through_waypoint(world, routing, query, name).map(|trace| text::explanation(world, &trace))
+        );
+    }
     let service = name.parse().ok().map(|name| Addressing::Service(name, query.port));
     let to_backend = |backend: &SocketAddr| {
         let query =
@@ -107,6 +113,38 @@ pub fn explain_service(
         allowed_backends: Some((count - denied) as u64),
         ..text::explanation(world, &trace)
     }))
+}
+
+/// Follows a connection to a Service's cluster IP, if the client's waypoint routes it to other servers.
+fn through_waypoint(
+    world: &World,
+    routing: &dyn RoutingState,
+    query: &Explain,
+    service: &str,
+) -> Option<Trace> {
+    let service: ObjectName = service.parse().ok()?;
+    let rulebook = world.policy.rulebook();
+    let addresses = rulebook.routed_addresses(&service, query.port);
+    let addressing = Addressing::Service(service, query.port);
+    let journey = Journey::new(rulebook.engine(), addressing.clone(), None);
+    for address in addresses {
+        let destination = Party::Address(*address);
+        if destination != query.destination && !matches!(query.destination, Party::Name(_)) {
+            continue;
+        }
+        let Ok(mut trace) =
+            trace(world, routing, &Explain { destination, ..query.clone() }, Some(&addressing))
+        else {
+            continue;
+        };
+        let route = journey.route(&Flow::from_query(query, trace.from, *address));
+        if route.is_some_and(|route| route.waypoint.is_some()) {
+            // No packet has the Service's address, so what later stages have found about its path does not apply.
+            trace.findings.retain(|finding| matches!(finding, Finding::Mesh(_)));
+            return Some(trace);
+        }
+    }
+    None
 }
 
 fn trace(

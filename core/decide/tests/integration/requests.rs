@@ -321,9 +321,9 @@ fn changes_invalidate_cached_answers() {
     }
 }
 
-fn explain(world: &World, http: Option<&str>) -> Explanation {
+fn to_web(http: Option<&str>) -> Explain {
     let party = |address: &str| Party::Address(address.parse().unwrap());
-    let input = Explain {
+    Explain {
         source: party(FRONTEND),
         destination: party(WEB),
         port: 80,
@@ -332,8 +332,11 @@ fn explain(world: &World, http: Option<&str>) -> Explanation {
         source_port: None,
         icmp: None,
         http: http.map(|http| http.parse().unwrap()),
-    };
-    query::explain(world, &input, &StubRoutes::default()).unwrap()
+    }
+}
+
+fn explain(world: &World, http: Option<&str>) -> Explanation {
+    query::explain(world, &to_web(http), &StubRoutes::default()).unwrap()
 }
 
 #[test]
@@ -456,6 +459,8 @@ fn waypoint_answers_for_a_service_that_names_it() {
     apply_batch(&mut world, [service("istio.io/use-waypoint: waypoint")]);
     assert_eq!(world.take_invalidation(), CacheInvalidation::All);
     assert_eq!([FRONTEND, BATCH].map(|client| ask(&world, client)), ["Allow", "Deny"]);
+    apply_batch(&mut world, [service("istio.io/use-waypoint: old, istio.io/use-waypoint-canary: waypoint")]);
+    assert_eq!([FRONTEND, BATCH].map(|client| ask(&world, client)), ["Allow", "Deny"]);
 }
 
 #[test]
@@ -482,6 +487,53 @@ fn waypoint_enforces_the_clients_egress_policies() {
     let rules = "[{action: Deny, destination: {selector: app == 'behind'}}, {action: Allow}]";
     apply_batch(&mut world, [policy(&format!("selector: app == 'frontend', egress: {rules}"))]);
     assert_eq!(ask(&world), ["Deny", "Allow"]);
+}
+
+#[test]
+fn explain_follows_the_route_of_a_service_without_pods() {
+    let mut world = with_sockets(shop(MESH));
+    let services = [
+        "metadata: {namespace: shop, name: front, labels: {istio.io/use-waypoint: waypoint}}, \
+         spec: {clusterIP: 10.96.0.7, ports: [{port: 80}]}",
+        "metadata: {namespace: jobs, name: batch}, spec: {clusterIP: 10.96.0.8, selector: {app: batch}, ports: [{port: 80}]}",
+    ];
+    apply_batch(&mut world, services.map(|it| object(&format!("{{apiVersion: v1, kind: Service, {it}}}"))));
+    apply_batch(&mut world, pod("shop", "ambient", "10.244.1.20", &[("istio.io/dataplane-mode", "ambient")]));
+    let verdict = |world: &World, client: &str, destination: Party| {
+        let source = Party::Address(client.parse().unwrap());
+        let targets = query::ServiceTargets {
+            service: "shop/front".into(),
+            endpoints: Vec::new(),
+            reason: String::new(),
+            entry: None,
+            doubt: None,
+        };
+        let input = Explain { source, destination, ..to_web(None) };
+        query::explain_service(world, &input, &targets, &StubRoutes::default()).unwrap().map(|it| it.verdict)
+    };
+    let address = || Party::Address("10.96.0.7".parse().unwrap());
+    assert_eq!(verdict(&world, "10.244.1.20", address()), None);
+    let route = serde_json::json!({
+        "metadata": {"namespace": "shop", "name": "away"},
+        "spec": {
+            "parentRefs": [{"kind": "Service", "name": "front"}],
+            "rules": [{"backendRefs": [{"namespace": "jobs", "name": "batch", "port": 80}]}],
+        },
+    });
+    let (name, route) = MeshRoute::read(RouteKind::HttpRoute, &route).unwrap();
+    apply_batch(&mut world, [Update::MeshRoute(name, Some(Arc::new(route)))]);
+    assert_eq!(verdict(&world, "10.244.1.20", address()), Some(Verdict::Allow));
+    assert_eq!(verdict(&world, FRONTEND, address()), None, "this client does not use the waypoint");
+    let rules = "[{action: Deny, destination: {namespaceSelector: all(), selector: app == 'batch'}}, {action: Allow}]";
+    apply_batch(&mut world, [policy(&format!("selector: app == 'ambient', egress: {rules}"))]);
+    for destination in [address(), Party::Name("front.shop.svc.cluster.local".parse().unwrap())] {
+        assert_eq!(verdict(&world, "10.244.1.20", destination), Some(Verdict::Deny));
+    }
+    apply_batch(
+        &mut world,
+        [Update::PolicyObject(PolicyObjectKind::Service, "jobs/batch".parse().unwrap(), None)],
+    );
+    assert_eq!(verdict(&world, "10.244.1.20", address()), None, "the route leads to no pod");
 }
 
 #[test]

@@ -12,28 +12,36 @@ use crate::label::Labels;
 
 const ISTIO: &str = "networking.istio.io";
 const GATEWAY_API: &str = "gateway.networking.k8s.io";
+/// The port by which routes lead to an InferencePool's pods, whichever port they name.
+const POOL_PORT: u16 = 54321;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RouteKind {
     ServiceEntry,
     WorkloadEntry,
     VirtualService,
+    DestinationRule,
     HttpRoute,
     GrpcRoute,
     TcpRoute,
     TlsRoute,
+    XBackend,
+    InferencePool,
 }
 
 impl RouteKind {
     /// Each kind with its API group, name and plural.
-    pub const ALL: [(RouteKind, &str, &str, &str); 7] = [
+    pub const ALL: [(RouteKind, &str, &str, &str); 10] = [
         (RouteKind::ServiceEntry, ISTIO, "ServiceEntry", "serviceentries"),
         (RouteKind::WorkloadEntry, ISTIO, "WorkloadEntry", "workloadentries"),
         (RouteKind::VirtualService, ISTIO, "VirtualService", "virtualservices"),
+        (RouteKind::DestinationRule, ISTIO, "DestinationRule", "destinationrules"),
         (RouteKind::HttpRoute, GATEWAY_API, "HTTPRoute", "httproutes"),
         (RouteKind::GrpcRoute, GATEWAY_API, "GRPCRoute", "grpcroutes"),
         (RouteKind::TcpRoute, GATEWAY_API, "TCPRoute", "tcproutes"),
         (RouteKind::TlsRoute, GATEWAY_API, "TLSRoute", "tlsroutes"),
+        (RouteKind::XBackend, "gateway.networking.x-k8s.io", "XBackend", "xbackends"),
+        (RouteKind::InferencePool, "inference.networking.k8s.io", "InferencePool", "inferencepools"),
     ];
 
     pub fn of(api_version: &str, kind: &str) -> Option<RouteKind> {
@@ -55,6 +63,12 @@ pub enum MeshRoute {
     /// A server outside the cluster, which Services and ServiceEntries select like a pod.
     Workload(EntryServer),
     Rules(RouteRules),
+    /// An XBackend, which gives routes a second name for a DNS name and a port.
+    Backend(ServiceEntry),
+    /// An InferencePool. Istio treats it as a headless Service.
+    Pool(ServiceEntry),
+    /// A DestinationRule that sends some requests for this host to the address that the client has used.
+    Passthrough(Host),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,6 +141,11 @@ impl Host {
         }
     }
 
+    /// Returns the host by which routes name an XBackend or an InferencePool. It is no DNS name.
+    pub fn of_backend(kind: RouteKind, namespace: &str, name: &str) -> Host {
+        Host(format!("{kind:?}/{namespace}/{name}"))
+    }
+
     pub fn service(&self) -> Option<ObjectName> {
         let (name, namespace) = self.0.strip_suffix(".svc.cluster.local")?.split_once('.')?;
         Some(ObjectName { namespace: Some(namespace.parse().ok()?), name: name.parse().ok()? })
@@ -159,7 +178,12 @@ impl MeshRoute {
                 MeshRoute::Workload(server)
             }
             RouteKind::VirtualService => MeshRoute::Rules(virtual_service(spec, namespace)?),
-            _ => MeshRoute::Rules(gateway_route(spec, namespace)?),
+            RouteKind::DestinationRule => MeshRoute::Passthrough(passthrough_host(spec, namespace)?),
+            RouteKind::HttpRoute | RouteKind::GrpcRoute | RouteKind::TcpRoute | RouteKind::TlsRoute => {
+                MeshRoute::Rules(gateway_route(spec, namespace)?)
+            }
+            RouteKind::XBackend => MeshRoute::Backend(external_backend(spec, namespace)?),
+            RouteKind::InferencePool => MeshRoute::Pool(inference_pool(&key, spec)?),
         };
         Some((key, route))
     }
@@ -196,6 +220,35 @@ fn service_entry(object: &Value, spec: &Value, namespace: &str) -> ServiceEntry 
     }
 }
 
+fn external_backend(spec: &Value, namespace: &str) -> Option<ServiceEntry> {
+    let name = text(spec.get("externalHostname")?, "hostname")?;
+    let server = EntryServer { address: name.into(), ..EntryServer::default() };
+    let port = EntryPort { number: port(spec, "/port/number")?, ..EntryPort::default() };
+    Some(without_address(Host::new(name, namespace), vec![port], EntryServers::Listed(vec![server])))
+}
+
+fn inference_pool(key: &RouteKey, spec: &Value) -> Option<ServiceEntry> {
+    let selector = BTreeMap::deserialize(spec.pointer("/selector/matchLabels")?).ok()?;
+    let targets = items(spec, "/targetPorts").filter_map(|target| port(target, "/number"));
+    let ports = targets.map(|target_port| EntryPort { number: POOL_PORT, target_port, name: String::new() });
+    let host = Host::of_backend(key.kind, key.namespace.as_str(), key.name.as_str());
+    Some(without_address(host, ports.collect(), EntryServers::Selected(selector)))
+}
+
+fn without_address(host: Host, ports: Vec<EntryPort>, servers: EntryServers) -> ServiceEntry {
+    ServiceEntry { labels: Labels::new(), hosts: vec![host], addresses: Vec::new(), ports, servers }
+}
+
+/// Returns a DestinationRule's host, if any of its subsets or ports has the load balancer `PASSTHROUGH`.
+fn passthrough_host(spec: &Value, namespace: &str) -> Option<Host> {
+    let policies = items(spec, "/subsets").chain([spec]).filter_map(|holder| holder.get("trafficPolicy"));
+    let mut settings = policies.flat_map(|policy| items(policy, "/portLevelSettings").chain([policy]));
+    if !settings.any(|it| it.pointer("/loadBalancer/simple").is_some_and(|kind| kind == "PASSTHROUGH")) {
+        return None;
+    }
+    Some(Host::new(text(spec, "host")?, namespace))
+}
+
 fn virtual_service(spec: &Value, namespace: &str) -> Option<RouteRules> {
     let mut gateways = items(spec, "/gateways").peekable();
     if gateways.peek().is_some() && !gateways.any(|gateway| gateway == "mesh") {
@@ -221,13 +274,10 @@ fn virtual_service(spec: &Value, namespace: &str) -> Option<RouteRules> {
 }
 
 fn gateway_route(spec: &Value, namespace: &str) -> Option<RouteRules> {
-    let host = |reference: &Value| {
-        Some(Host::new(text(reference, "name")?, text(reference, "namespace").unwrap_or(namespace)))
-    };
     let mut rules = RouteRules::default();
     for reference in items(spec, "/parentRefs") {
         let parent = match text(reference, "kind") {
-            Some("Service") => host(reference).map(Parent::Host),
+            Some("Service") => destination(reference, namespace).map(|(host, _)| Parent::Host(host)),
             Some("ServiceEntry") => referent(reference, namespace).map(Parent::Entry),
             _ => None,
         };
@@ -237,10 +287,22 @@ fn gateway_route(spec: &Value, namespace: &str) -> Option<RouteRules> {
         let filters = items(rule, "/backendRefs").chain([rule]).flat_map(|holder| items(holder, "/filters"));
         let mirrors = filters.filter_map(|filter| filter.pointer("/requestMirror/backendRef"));
         for reference in items(rule, "/backendRefs").chain(mirrors) {
-            rules.backends.extend(host(reference).map(|host| (host, port(reference, "/port"))));
+            rules.backends.extend(destination(reference, namespace));
         }
     }
     (!rules.parents.is_empty()).then_some(rules)
+}
+
+/// Returns the host and the port that a reference of the Gateway API stands for.
+fn destination(reference: &Value, namespace: &str) -> Option<(Host, Option<u16>)> {
+    let (name, namespace) = (text(reference, "name")?, text(reference, "namespace").unwrap_or(namespace));
+    Some(match text(reference, "kind") {
+        Some("XBackend") => (Host::of_backend(RouteKind::XBackend, namespace, name), None),
+        Some("InferencePool") => {
+            (Host::of_backend(RouteKind::InferencePool, namespace, name), Some(POOL_PORT))
+        }
+        _ => (Host::new(name, namespace), port(reference, "/port")),
+    })
 }
 
 fn referent(reference: &Value, namespace: &str) -> Option<ObjectName> {

@@ -16,7 +16,7 @@ use crate::mesh::detour::Detours;
 use crate::mesh::guard::Guard;
 use crate::mesh::optimistic::with_optimistic_tiers;
 use crate::mesh::pod_policies::PodPolicies;
-use crate::mesh::role::{Binding, BoundService, MeshRole};
+use crate::mesh::role::{Binding, BoundService, MeshRole, WAYPOINT_HOMES};
 use crate::mesh::waypoint;
 use crate::ranges::AddressRanges;
 use crate::request::Certificate;
@@ -44,7 +44,7 @@ impl<K: Key> Engine<K> {
         }
         self.mesh.pools = pools;
         let is_in_mesh =
-            |role: MeshRole| role.is_istios() || role.is_plain_target || !role.waypoints.is_empty();
+            |role: MeshRole| role.is_istios() || role.is_detour_target || !role.waypoints.is_empty();
         let slots = Vec::from_iter(
             self.pods().filter(|(_, pod)| is_in_mesh(self.mesh_role(pod))).map(|(slot, _)| slot),
         );
@@ -117,7 +117,13 @@ impl<K: Key> Engine<K> {
     /// Returns true if [`Engine::shared_namespaces`] has changed.
     pub(super) fn update_shared_namespaces(&mut self) -> bool {
         let mut shared = self.mesh.shared_by_services();
-        shared.extend(self.namespaces.values().filter_map(|labels| labels.get(WAYPOINT_NAMESPACE).cloned()));
+        shared.extend(
+            self.namespaces
+                .values()
+                .flat_map(|labels| WAYPOINT_HOMES.map(|key| labels.get(key)))
+                .flatten()
+                .cloned(),
+        );
         shared.extend(self.mesh.detours.shared.iter().cloned());
         shared.extend(self.shared_by_pods.keys().cloned());
         std::mem::replace(&mut self.shared_namespaces, shared) != self.shared_namespaces

@@ -10,6 +10,7 @@ use tartan_objects::istio::routes::Host;
 
 use super::exit::Exit;
 use super::ports::target_ports;
+use super::route::Addressing;
 use super::waypoint;
 use crate::Selector;
 use crate::engine::{Engine, Key};
@@ -41,6 +42,8 @@ pub(crate) enum Destination {
         namespace: Name,
         labels: LabelMap,
         port: Ports,
+        /// The waypoint does not know that it connects to these pods, so it opens no tunnel.
+        is_plain: bool,
     },
     Address(SocketAddr),
     /// The address in these ranges to which the client has connected, and a port.
@@ -52,23 +55,7 @@ pub(crate) enum Destination {
 impl Detour {
     /// Returns the servers whose addresses are known, for a client that has connected to `original`.
     pub(crate) fn servers<K: Key>(&self, engine: &Engine<K>, original: IpAddr) -> BTreeSet<SocketAddr> {
-        let mut all = BTreeSet::new();
-        for destination in &self.destinations {
-            match destination {
-                Destination::Pods { namespace, labels, port } => {
-                    for (_, pod) in engine.pods_in(namespace, &with_labels(labels, Selector::All)) {
-                        let address =
-                            pod.addresses.iter().min_by_key(|it| it.is_ipv4() != original.is_ipv4());
-                        let ports = target_ports(pod, port).into_iter();
-                        all.extend(ports.filter_map(|port| Some(SocketAddr::new(*address?, port))));
-                    }
-                }
-                Destination::Address(server) => drop(all.insert(*server)),
-                Destination::Original(_, port) => drop(all.insert(SocketAddr::new(original, *port))),
-                Destination::Name(..) => {}
-            }
-        }
-        all
+        self.destinations.iter().flat_map(|destination| destination.servers(engine, original)).collect()
     }
 
     /// Returns the servers that are known only by their names.
@@ -79,6 +66,36 @@ impl Detour {
 }
 
 impl Destination {
+    /// Marks pods that the waypoint reaches through a cluster IP or the cluster's DNS.
+    pub(super) fn plain(mut self) -> Destination {
+        if let Destination::Pods { is_plain, .. } = &mut self {
+            *is_plain = true;
+        }
+        self
+    }
+
+    pub(super) fn is_plain(&self) -> bool {
+        matches!(self, Destination::Pods { is_plain: true, .. } | Destination::Original(..))
+    }
+
+    /// Returns the addresses and ports, for a client that has connected to `original`. A name has none.
+    pub(crate) fn servers<K: Key>(&self, engine: &Engine<K>, original: IpAddr) -> Vec<SocketAddr> {
+        match self {
+            Destination::Pods { namespace, labels, port, .. } => {
+                let mut all = Vec::new();
+                for (_, pod) in engine.pods_in(namespace, &with_labels(labels, Selector::All)) {
+                    let address = pod.addresses.iter().min_by_key(|it| it.is_ipv4() != original.is_ipv4());
+                    let ports = target_ports(pod, port).into_iter();
+                    all.extend(ports.filter_map(|port| Some(SocketAddr::new(*address?, port))));
+                }
+                all
+            }
+            Destination::Address(server) => vec![*server],
+            Destination::Original(_, port) => vec![SocketAddr::new(original, *port)],
+            Destination::Name(..) => Vec::new(),
+        }
+    }
+
     /// Returns the part that is outside the pods' address pools.
     fn exit(&self, pools: &AddressRanges) -> Option<Exit> {
         let (addresses, name, port) = match self {
@@ -190,11 +207,12 @@ impl Detours {
             .filter(move |detour| detour.port == server.port() && detour.addresses.contains(server.ip()))
     }
 
-    /// Returns the detours of a port of the Service or ServiceEntry with this name.
-    pub(crate) fn of(&self, name: &ObjectName, port: u16, is_entry: bool) -> Option<&Detour> {
-        self.all.iter().filter(|detour| detour.port == port).find(|detour| match &detour.origin {
-            Origin::Service(own) => own == name && !is_entry,
-            Origin::Entry(own, _) => own == name && is_entry,
+    /// Returns the detour of the Service or ServiceEntry that a client has addressed. `port` is the server's port in the flow.
+    pub(crate) fn of(&self, addressing: &Addressing, port: u16) -> Option<&Detour> {
+        self.all.iter().find(|detour| match (&detour.origin, addressing) {
+            (Origin::Service(own), Addressing::Service(name, used)) => own == name && detour.port == *used,
+            (Origin::Entry(own, _), Addressing::Entry(name)) => own == name && detour.port == port,
+            _ => false,
         })
     }
 

@@ -1,6 +1,6 @@
 //! Follows a connection from a waypoint to all servers of a detour.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::detour::Detour;
 use super::journey::{Journey, at, joined};
@@ -8,7 +8,7 @@ use super::route::{Addressing, pod_at};
 use crate::engine::{Engine, Key};
 use crate::explain::{Enforcer, Explanation, Step};
 use crate::flow::Flow;
-use crate::form::Verdict;
+use crate::form::{Direction, Verdict};
 
 pub(crate) struct DetourJourney<'a, K> {
     pub(crate) engine: &'a Engine<K>,
@@ -37,9 +37,13 @@ impl<K: Key> DetourJourney<'_, K> {
         if let Some(step) = self.denial_of_names(journey) {
             return at(Explanation::denied(step), *self.flow, Enforcer::Agent);
         }
-        let check =
-            |flow: Flow| joined(vec![journey.of_client(&flow, self.waypoint), journey.of_requests(&flow)]);
-        summary(self.flows_from(self.flow.client).map(check))
+        let check = |flow: Flow| {
+            let mut parts = vec![journey.of_client(&flow, self.waypoint)];
+            parts.extend(pod_at(self.engine, flow.server).map(|_| journey.of_requests(&flow)));
+            joined(parts)
+        };
+        let servers = self.detour.servers(self.engine, self.flow.server).into_iter();
+        summary(servers.map(|server| check(self.flow_between(self.flow.client, server))))
     }
 
     /// Evaluates the waypoint's own connections. Names count as denied if all of their possible addresses are.
@@ -53,22 +57,31 @@ impl<K: Key> DetourJourney<'_, K> {
             let hop = Flow { client: self.waypoint, port: exit.port, ..*self.flow };
             return at(Explanation::denied(Step { hidden: None, ..step }), hop, Enforcer::Kernel);
         }
-        let journey = Journey::new(self.engine, Addressing::AnyService, None);
-        let hop = |flow: Flow| {
-            let mut result = journey.explain(&flow);
-            // The waypoint's own requests are not the client's, so only a denial of the connection is reported.
-            result.allowed_requests.clear();
-            if result.decisive.as_ref().is_some_and(|step| step.hop.is_none()) {
-                return at(result, flow, Enforcer::Kernel);
+        let mut results = Vec::new();
+        for destination in &self.detour.destinations {
+            let addressing =
+                if destination.is_plain() { Addressing::Frontend } else { Addressing::AnyService };
+            let journey = Journey::new(self.engine, addressing, None);
+            for server in destination.servers(self.engine, self.flow.server) {
+                let flow = self.flow_between(self.waypoint, server);
+                let mut result = journey.explain_side(&flow, Direction::Egress, &[]);
+                // A node's policies are left to the caller, which knows its failsafe ports.
+                if pod_at(self.engine, flow.server).is_some() {
+                    result.append(journey.explain_side(&flow, Direction::Ingress, &[]));
+                }
+                // The waypoint's own requests are not the client's, so only a denial of the connection is reported.
+                result.allowed_requests.clear();
+                if result.decisive.as_ref().is_some_and(|step| step.hop.is_none()) {
+                    result = at(result, flow, Enforcer::Kernel);
+                }
+                results.push(result);
             }
-            result
-        };
-        summary(self.flows_from(self.waypoint).map(hop))
+        }
+        summary(results.into_iter())
     }
 
-    fn flows_from(&self, client: IpAddr) -> impl Iterator<Item = Flow> {
-        let servers = self.detour.servers(self.engine, self.flow.server).into_iter();
-        servers.map(move |server| Flow { client, server: server.ip(), port: server.port(), ..*self.flow })
+    fn flow_between(&self, client: IpAddr, server: SocketAddr) -> Flow {
+        Flow { client, server: server.ip(), port: server.port(), ..*self.flow }
     }
 }
 

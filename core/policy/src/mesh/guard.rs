@@ -5,7 +5,7 @@
 //! guards and then the policies themselves. A rule that names the tunnel's port exempts its peers from the guards.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_model::Order;
 use tartan_objects::istio::HBONE;
@@ -15,6 +15,8 @@ use super::pod_policies::PodPolicies;
 use super::ports::{Coverage, ServerPorts, covers_all_ports, covers_tcp, names_tunnel, tunnels};
 use super::restoring::Restoring;
 use super::role::Member;
+use super::route::Transport;
+use super::visibility::{Visibility, is_for_namespaces, may_match_pods, waypoint_enforces};
 use super::waypoint;
 use crate::Selector;
 use crate::engine::{Engine, Key};
@@ -24,7 +26,7 @@ use crate::form::{
 };
 use crate::index::Slot;
 use crate::kubernetes::pods_with;
-use crate::labels::{NAMESPACE, NAMESPACE_PREFIX};
+use crate::labels::NAMESPACE;
 use crate::ranges::AddressRanges;
 use crate::selector_words::conjuncts;
 
@@ -44,13 +46,31 @@ impl Guard {
         direction: Direction,
         own: &PodPolicies<'_>,
     ) -> Vec<Guard> {
+        let mut guards = Vec::new();
+        // A waypoint that asks has the agent enforce the policies of both ends.
+        if own.role.asks {
+            return guards;
+        }
         let has_tunnels =
             if direction == Direction::Ingress { own.role.accepts_tunnels } else { own.role.is_istios() };
-        // A waypoint that asks has the agent enforce the policies of both ends.
-        let is_plain = direction == Direction::Ingress && own.role.has_plain_waypoint();
-        if !has_tunnels && !is_plain || own.role.asks {
-            return Vec::new();
+        if has_tunnels {
+            guards.extend(Guard::of_transport(engine, pod, direction, own, Transport::Tunnel));
         }
+        if direction == Direction::Ingress && own.role.has_plain_waypoint() {
+            guards.extend(Guard::of_transport(engine, pod, direction, own, Transport::Plain));
+        }
+        guards
+    }
+
+    /// Returns the guards for tunnels, or for the connections that waypoints open to the pod's own ports.
+    fn of_transport<K: Key>(
+        engine: &Engine<K>,
+        pod: (Slot, &Endpoint),
+        direction: Direction,
+        own: &PodPolicies<'_>,
+        transport: Transport,
+    ) -> Vec<Guard> {
+        let is_plain = transport == Transport::Plain;
         let mut policies = own.network();
         if own.has_proxy() {
             policies = with_optimistic_tiers(&policies, direction);
@@ -171,7 +191,7 @@ impl<'a> Builder<'a> {
             let view = |_: &Policy, rule: &Rule| (ports.coverage(rule, first), rule.peers.clone());
             let guards = self.build(Hidden::Port(first), None, view);
             let mut rules = guards.iter().flat_map(|guard| &guard.rules).map(|(rule, _)| rule);
-            if !rules.any(|rule| rule.action == Action::Deny && self.may_match_pods(rule)) {
+            if !rules.any(|rule| rule.action == Action::Deny && may_match_pods(self.pools, rule)) {
                 self.keep(guards);
                 continue;
             }
@@ -186,11 +206,6 @@ impl<'a> Builder<'a> {
         }
     }
 
-    fn may_match_pods(&self, rule: &Rule) -> bool {
-        let has_pods = |peer: &PeerMatch| self.pools.is_empty() || !within(self.pools, peer).is_empty();
-        rule.peers.as_ref().is_none_or(|peers| peers.iter().any(has_pods))
-    }
-
     /// Adds the guards for the pods beyond these waypoints.
     fn guard_peers(&mut self, waypoints: Selector, is_local: bool) {
         let Builder { direction, is_plain, pools, .. } = *self;
@@ -199,31 +214,32 @@ impl<'a> Builder<'a> {
             pods_only: true,
             ..PeerMatch::default()
         };
-        let is_visible = |policy: &Policy, rule: &Rule, peer: &PeerMatch| {
-            let mut selectors = peer.selector.iter().chain(&peer.not_selector).peekable();
-            match direction {
-                _ if tells_pods_apart(pools, peer) => false,
-                _ if selectors.peek().is_none() => true,
-                Direction::Ingress => {
-                    is_local && covers_all_ports(rule) && is_for_namespaces(&policy.selector)
-                }
-                Direction::Egress => is_local && selectors.all(is_for_namespaces),
-            }
-        };
-        if self
-            .rules()
-            .all(|(policy, rule)| rule.peers.iter().flatten().all(|peer| is_visible(policy, rule, peer)))
-        {
+        let visibility = Visibility::new(self.policies, direction, is_local, pools);
+        if self.rules().all(|(policy, rule)| visibility.has_rule(policy, rule)) {
             return;
         }
+        // The guards for ports take care of a Deny rule for some ports, except for the waypoints that match an earlier rule there.
+        let mut earlier: Vec<PeerMatch> = Vec::new();
+        let mut skipping = BTreeMap::new();
+        for (policy, rule) in self.rules() {
+            if rule.action != Action::Deny {
+                let peers = rule.peers.iter().flatten();
+                earlier.extend(peers.filter(|peer| !visibility.has_peer(policy, rule, peer)).cloned());
+            } else if !earlier.is_empty() && may_match_pods(pools, rule) {
+                skipping.insert((&policy.id, rule.number), earlier.len());
+            }
+        }
         let view = |policy: &Policy, rule: &Rule| {
-            let is_visible = |peer: &PeerMatch| is_visible(policy, rule, peer);
+            let is_visible = |peer: &PeerMatch| visibility.has_peer(policy, rule, peer);
             let is_whole = covers_all_ports(rule) || is_plain;
             let peers = rule.peers.as_deref().unwrap_or_default();
             if peers.iter().all(is_visible) {
-                // The guards for ports take care of a Deny rule for some ports.
-                let partial = if rule.action == Action::Deny { Coverage::Never } else { Coverage::Maybe };
-                return (if is_whole { Coverage::Always } else { partial }, rule.peers.clone());
+                return match skipping.get(&(&policy.id, rule.number)) {
+                    _ if is_whole => (Coverage::Always, rule.peers.clone()),
+                    _ if rule.action != Action::Deny => (Coverage::Maybe, rule.peers.clone()),
+                    Some(count) => (Coverage::Maybe, Some(earlier.iter().take(*count).cloned().collect())),
+                    None => (Coverage::Never, None),
+                };
             }
             if rule.action == Action::Allow && is_whole {
                 return (
@@ -254,13 +270,11 @@ impl<'a> Builder<'a> {
 
     /// Adds the guards of a waypoint itself. The pods beyond it rely on it to enforce the policies of the whole namespace.
     fn guard_waypoint(&mut self) {
-        let is_relied_on =
-            |policy: &Policy, rule: &Rule| is_for_namespaces(&policy.selector) && covers_all_ports(rule);
-        if !self.rules().any(|(policy, rule)| is_relied_on(policy, rule) && rule.peers.is_some()) {
+        if !self.rules().any(|(policy, rule)| waypoint_enforces(policy, rule) && rule.peers.is_some()) {
             return;
         }
         let guards = self.build(Hidden::Peer, None, |policy, rule| match rule.action {
-            _ if is_relied_on(policy, rule) => (Coverage::Always, rule.peers.clone()),
+            _ if waypoint_enforces(policy, rule) => (Coverage::Always, rule.peers.clone()),
             Action::Deny => (Coverage::Never, None),
             _ => (Coverage::Maybe, None),
         });
@@ -353,24 +367,6 @@ fn server_ports<K: Key>(
         }
     }
     ServerPorts { named, is_exact: false }
-}
-
-/// Returns the pods' addresses that the ranges of a condition admit.
-fn within(pools: &AddressRanges, peer: &PeerMatch) -> AddressRanges {
-    let listed = peer.nets.as_ref().map(|nets| AddressRanges::of(nets.iter().copied()).intersection(pools));
-    listed.as_ref().unwrap_or(pools).without(&AddressRanges::of(peer.not_nets.iter().copied()))
-}
-
-/// Returns true if the ranges of a condition admit some, but not all, of the pods' addresses in a family.
-fn tells_pods_apart(pools: &AddressRanges, peer: &PeerMatch) -> bool {
-    let admitted = within(pools, peer);
-    let others = pools.without(&admitted);
-    admitted.iter().any(|(one, _)| others.iter().any(|(other, _)| one.is_ipv4() == other.is_ipv4()))
-}
-
-/// Returns true if a selector treats all pods of a namespace alike.
-fn is_for_namespaces(selector: &Selector) -> bool {
-    selector.labels().into_iter().all(|label| label == NAMESPACE || label.starts_with(NAMESPACE_PREFIX))
 }
 
 /// Widens a condition to all pods of the namespaces in which it can match.

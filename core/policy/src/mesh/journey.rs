@@ -8,7 +8,6 @@ use hashbrown::HashMap;
 use tartan_model::DomainName;
 
 use super::authorization::Target;
-use super::detour::Detour;
 use super::detour_journey::DetourJourney;
 use super::pod_policies::PodPolicies;
 use super::ports::{covers_all_ports, names_tunnel, tunnel_of};
@@ -62,30 +61,36 @@ impl<'a, K: Key> Journey<'a, K> {
         let mut parts = Vec::new();
         let first_hop = route.first_hop(flow);
         let asking = route.waypoint.as_ref().filter(|waypoint| waypoint.asks);
+        let has_server = pod_at(self.engine, flow.server).is_some();
         if direction == Direction::Egress {
             if first_hop == *flow {
                 return self.of_pod(flow, direction, names, Scope::Network);
             }
             parts.push(self.of_tunnel(&first_hop, direction));
             let Some(waypoint) = &route.waypoint else { return joined(parts) };
-            if self.is_entry() {
-                // No pod is at the server's address, so callers skip the ingress side.
+            if !has_server {
+                // No pod is at the server's address, so callers may skip the ingress side.
                 parts.push(self.of_tunnel(&first_hop, Direction::Ingress));
                 parts.push(self.of_waypoint(flow, waypoint.address));
             } else if waypoint.asks {
                 parts.push(self.of_client(flow, waypoint.address));
             }
-            if let Some(detour) = self.detour(flow) {
+            if let Some(detour) = self.engine.detours().of(&self.addressing, flow.port) {
                 let journey = DetourJourney { engine: self.engine, detour, flow, waypoint: waypoint.address };
                 parts.extend(waypoint.asks.then(|| journey.of_check(self)));
                 parts.push(journey.of_last_hops());
             }
             return joined(parts);
         }
-        if self.is_entry() && route.waypoint.is_some() {
-            return Explanation::allowed();
-        }
         let (arriving, last_hop) = (route.arriving(flow), route.last_hop(flow));
+        if !has_server && route.waypoint.is_some() {
+            let detour = self.engine.detours().of(&self.addressing, flow.port);
+            let servers = detour.map(|it| it.servers(self.engine, flow.server)).unwrap_or_default();
+            if !servers.contains(&(flow.server, flow.port).into()) {
+                return Explanation::allowed();
+            }
+            return at(self.of_pod(&arriving, direction, names, Scope::Network), arriving, Enforcer::Kernel);
+        }
         if let Some(waypoint) = &route.waypoint {
             parts.push(self.of_tunnel(&first_hop, Direction::Ingress));
             parts.extend(asking.map(|_| self.of_requests(flow)));
@@ -189,18 +194,6 @@ impl<'a, K: Key> Journey<'a, K> {
         let mut deciding = rules.filter(|rule| Some(rule.number) == denial.rule);
         deciding.any(|rule| rule.peers.is_some() || !covers_all_ports(rule))
             || self.naming_rule(&Flow { server: waypoint, ..tunnel_of(flow) }, Direction::Egress).is_none()
-    }
-
-    fn is_entry(&self) -> bool {
-        matches!(self.addressing, Addressing::Entry(_))
-    }
-
-    fn detour(&self, flow: &Flow) -> Option<&'a Detour> {
-        match &self.addressing {
-            Addressing::Service(name, port) => self.engine.detours().of(name, *port, false),
-            Addressing::Entry(name) => self.engine.detours().of(name, flow.port, true),
-            _ => None,
-        }
     }
 
     /// Evaluates the AuthorizationPolicies of a pod's own Istio proxy.

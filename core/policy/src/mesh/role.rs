@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_model::{Name, ObjectName};
 use tartan_objects::istio::{
-    GATEWAY_CONTROLLER, GATEWAY_NAME, ISTIO, MANAGED, PROXY_LABEL, USE_WAYPOINT, WAYPOINT_NAMESPACE,
-    is_waypoint,
+    CANARY, CANARY_NAMESPACE, GATEWAY_CONTROLLER, GATEWAY_NAME, ISTIO, MANAGED, PROXY_LABEL, USE_WAYPOINT,
+    WAYPOINT_NAMESPACE, is_waypoint,
 };
 use tartan_objects::label::{LabelValue, Labels};
 
@@ -41,12 +41,34 @@ pub(crate) enum Member {
     Waypoint,
 }
 
+/// The labels by which a Service or its namespace uses a waypoint in another namespace.
+pub(crate) const WAYPOINT_HOMES: [&str; 2] = [WAYPOINT_NAMESPACE, CANARY_NAMESPACE];
+
 /// The waypoint through which clients reach a Service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Binding {
     pub(crate) waypoint: Option<ObjectName>,
     /// True if gateways use the waypoint too. Otherwise only ambient pods do.
     pub(crate) is_for_gateways: bool,
+    /// A second waypoint, which gets a share of the connections.
+    pub(crate) canary: Option<ObjectName>,
+}
+
+impl Binding {
+    pub(crate) fn new(own: &Labels, namespace: &Name, of_namespace: Option<&LabelMap>) -> Binding {
+        let Some(waypoint) = waypoint::used_by(own, namespace, of_namespace) else {
+            return Binding::default();
+        };
+        Binding {
+            waypoint: Some(waypoint),
+            is_for_gateways: inherits(own, of_namespace, FOR_GATEWAYS),
+            canary: waypoint::canary_of(own, namespace, of_namespace),
+        }
+    }
+
+    pub(crate) fn waypoints(&self) -> impl Iterator<Item = &ObjectName> {
+        self.waypoint.iter().chain(&self.canary)
+    }
 }
 
 /// How a pod takes part in the service mesh.
@@ -64,8 +86,8 @@ pub(crate) struct MeshRole {
     pub(crate) asks: bool,
     /// The waypoints that may forward requests to the pod, each with true if it checks them with the agent.
     pub(crate) waypoints: BTreeMap<ObjectName, bool>,
-    /// The pod accepts no tunnels, and a route leads a waypoint that does not ask to it.
-    pub(crate) is_plain_target: bool,
+    /// A route leads a waypoint that does not ask to the pod. It may connect without a tunnel, even if the pod accepts one.
+    pub(crate) is_detour_target: bool,
     /// The binding of the pod's first Service.
     pub(crate) usual: Binding,
 }
@@ -83,7 +105,7 @@ impl MeshRole {
 
     /// Returns true if a waypoint that does not ask may connect to the pod without a tunnel.
     pub(crate) fn has_plain_waypoint(&self) -> bool {
-        self.is_plain_target || !self.accepts_tunnels && self.waypoints.values().any(|asks| !asks)
+        self.is_detour_target || !self.accepts_tunnels && self.waypoints.values().any(|asks| !asks)
     }
 
     /// Returns true if a proxy enforces a policy's conditions on requests.
@@ -109,7 +131,7 @@ pub(crate) struct BoundService {
 impl BoundService {
     /// Returns `None` if the Service leaves the choice of its waypoint to its namespace.
     pub(crate) fn new(labels: &Labels, selector: &BTreeMap<String, String>) -> Option<BoundService> {
-        let is_bound = labels.contains_key(USE_WAYPOINT) || labels.contains_key(FOR_GATEWAYS.0);
+        let is_bound = [USE_WAYPOINT, CANARY, FOR_GATEWAYS.0].into_iter().any(|key| labels.contains_key(key));
         is_bound.then(|| BoundService { labels: labels.clone(), selector: selector.clone() })
     }
 }
@@ -146,21 +168,20 @@ impl Mesh {
             role.asks = role.gateway.as_ref().is_some_and(|name| self.asks(name));
             return role;
         }
-        role.is_plain_target =
-            !role.accepts_tunnels && self.detours.targets.waypoints_of(pod).any(|it| !self.asks(it));
+        role.is_detour_target = self.detours.targets.waypoints_of(pod).any(|it| !self.asks(it));
         let mut bindings = Vec::new();
         for service in self.services.get(namespace).into_iter().flat_map(BTreeMap::values) {
             let has_label = |(key, value): (&String, &String)| has(&pod.labels, (key, value));
             if !service.selector.is_empty() && service.selector.iter().all(has_label) {
-                bindings.push(binding(&service.labels, namespace, of_namespace));
+                bindings.push(Binding::new(&service.labels, namespace, of_namespace));
             }
         }
-        let inherited = binding(&Labels::new(), namespace, of_namespace);
+        let inherited = Binding::new(&Labels::new(), namespace, of_namespace);
         if inherited.waypoint.is_some() {
             bindings.push(inherited);
         }
-        bindings.push(binding(&pod.labels, namespace, of_namespace));
-        for name in bindings.iter().filter_map(|binding| binding.waypoint.as_ref()) {
+        bindings.push(Binding::new(&pod.labels, namespace, of_namespace));
+        for name in bindings.iter().flat_map(Binding::waypoints) {
             role.waypoints.insert(name.clone(), self.asks(name));
         }
         role.usual = bindings.swap_remove(0);
@@ -174,17 +195,16 @@ impl Mesh {
     pub(crate) fn binding_of(&self, service: &ObjectName, of_namespace: Option<&LabelMap>) -> Binding {
         let Some(namespace) = &service.namespace else { return Binding::default() };
         match self.services.get(namespace).and_then(|all| all.get(&service.name)) {
-            Some(bound) => binding(&bound.labels, namespace, of_namespace),
-            None => binding(&Labels::new(), namespace, of_namespace),
+            Some(bound) => Binding::new(&bound.labels, namespace, of_namespace),
+            None => Binding::new(&Labels::new(), namespace, of_namespace),
         }
     }
 
     /// Returns the namespaces that Services name as the home of their waypoint.
     pub(crate) fn shared_by_services(&self) -> BTreeSet<String> {
         let services = self.services.values().flat_map(BTreeMap::values);
-        services
-            .filter_map(|service| Some(service.labels.get(WAYPOINT_NAMESPACE)?.as_str().to_owned()))
-            .collect()
+        let values = services.flat_map(|service| WAYPOINT_HOMES.map(|key| service.labels.get(key)));
+        values.flatten().map(|value| value.as_str().to_owned()).collect()
     }
 }
 
@@ -192,7 +212,9 @@ impl Mesh {
 pub(crate) fn changes_roles(before: Option<&LabelMap>, now: Option<&LabelMap>) -> bool {
     let differs =
         |key: &str| before.and_then(|labels| labels.get(key)) != now.and_then(|labels| labels.get(key));
-    [MODE.0, USE_WAYPOINT, WAYPOINT_NAMESPACE, FOR_GATEWAYS.0].into_iter().any(differs)
+    [MODE.0, USE_WAYPOINT, WAYPOINT_NAMESPACE, CANARY, CANARY_NAMESPACE, FOR_GATEWAYS.0]
+        .into_iter()
+        .any(differs)
 }
 
 fn member(own: &Labels, of_namespace: Option<&LabelMap>) -> Member {
@@ -205,11 +227,6 @@ fn member(own: &Labels, of_namespace: Option<&LabelMap>) -> Member {
     } else {
         Member::None
     }
-}
-
-fn binding(own: &Labels, namespace: &Name, of_namespace: Option<&LabelMap>) -> Binding {
-    let waypoint = waypoint::used_by(own, namespace, of_namespace);
-    Binding { is_for_gateways: waypoint.is_some() && inherits(own, of_namespace, FOR_GATEWAYS), waypoint }
 }
 
 fn has(labels: &Labels, (key, value): (&str, &str)) -> bool {

@@ -73,19 +73,19 @@ impl Route {
         }
         let has_sidecar = matches!(to.member, Member::Sidecar | Member::Gateway);
         let plain = Route { waypoint: None, transport: Transport::Plain, has_sidecar };
-        if let Addressing::Entry(entry) = addressing {
+        let Some((_, server)) = server else {
+            // Only a waypoint can lead the connection to another server.
             let detour =
-                engine.detours().of(entry, flow.port, true).filter(|_| from.member == Member::Ambient);
+                engine.detours().of(addressing, flow.port).filter(|_| from.member == Member::Ambient);
             let waypoint = detour.and_then(|it| instance(engine, it.waypoint.clone(), flow, addressing));
             return Some(Route { waypoint, ..plain });
-        }
-        let Some((_, server)) = server else { return Some(plain) };
+        };
         let binding = match addressing {
             Addressing::Service(name, _) => engine.binding_of(name),
             Addressing::AnyService => to.usual.clone(),
             // Sidecars and gateways know only Services.
             Addressing::Pod if from.member == Member::Ambient => {
-                Binding { waypoint: engine.waypoint_of(server), is_for_gateways: false }
+                Binding { waypoint: engine.waypoint_of(server), ..Binding::default() }
             }
             _ => return Some(plain),
         };

@@ -5,14 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tartan_model::{Cidr, DomainPattern, Name, NameMatch, ObjectName};
+use tartan_objects::istio::ROOT_NAMESPACE;
 use tartan_objects::istio::routes::{
     EntryPort, EntryServer, EntryServers, Host, MeshRoute, Parent, RouteKey, RouteRules, ServiceEntry,
 };
-use tartan_objects::label::Labels;
 use tartan_objects::policy::Protocol;
 use tartan_objects::service::{ServicePort, ServiceSpec};
 
 use super::detour::{Destination, Detour, Origin, name_conditions};
+use super::role::Binding;
 use crate::engine::{Engine, Key};
 use crate::form::{Ports, TCP};
 use crate::kubernetes::ports;
@@ -26,6 +27,8 @@ pub(crate) type Routes = BTreeMap<RouteKey, Arc<MeshRoute>>;
 struct Namespace<'a> {
     rules: Vec<&'a RouteRules>,
     workloads: Vec<&'a EntryServer>,
+    /// The hosts that a DestinationRule or an InferencePool leads to the client's original address.
+    passthrough: Vec<&'a Host>,
 }
 
 pub(crate) struct Routing<'a> {
@@ -34,6 +37,9 @@ pub(crate) struct Routing<'a> {
     namespaces: BTreeMap<&'a Name, Namespace<'a>>,
     entries: Vec<(ObjectName, &'a ServiceEntry)>,
     by_host: BTreeMap<&'a Host, Vec<(ObjectName, &'a ServiceEntry)>>,
+    /// The DNS name and the port of each XBackend.
+    aliases: BTreeMap<Host, &'a ServiceEntry>,
+    pools: &'a AddressRanges,
     /// The patterns of all rules by name.
     patterns: BTreeSet<&'a str>,
 }
@@ -50,6 +56,8 @@ impl<'a> Routing<'a> {
             namespaces: BTreeMap::new(),
             entries: Vec::new(),
             by_host: BTreeMap::new(),
+            aliases: BTreeMap::new(),
+            pools: engine.pools(),
             patterns: BTreeSet::new(),
         };
         if !routes.is_empty() {
@@ -57,21 +65,34 @@ impl<'a> Routing<'a> {
                 .patterns
                 .extend(name_conditions(engine).flat_map(NameMatch::patterns).map(DomainPattern::as_str));
         }
-        for (RouteKey { namespace, name, .. }, route) in routes {
+        for (RouteKey { namespace, kind, name }, route) in routes {
             let own = routing.namespaces.entry(namespace).or_default();
+            let owner = ObjectName { namespace: Some(namespace.clone()), name: name.clone() };
             match route.as_ref() {
                 MeshRoute::Rules(rules) => own.rules.push(rules),
                 MeshRoute::Workload(server) => own.workloads.push(server),
+                MeshRoute::Passthrough(host) => own.passthrough.push(host),
                 MeshRoute::Entry(entry) => {
-                    let name = ObjectName { namespace: Some(namespace.clone()), name: name.clone() };
-                    for host in &entry.hosts {
-                        routing.by_host.entry(host).or_default().push((name.clone(), entry));
-                    }
-                    routing.entries.push((name, entry));
+                    routing.add_hosts(&owner, entry);
+                    routing.entries.push((owner, entry));
+                }
+                MeshRoute::Backend(entry) => {
+                    routing.add_hosts(&owner, entry);
+                    routing.aliases.insert(Host::of_backend(*kind, namespace.as_str(), name.as_str()), entry);
+                }
+                MeshRoute::Pool(entry) => {
+                    own.passthrough.extend(&entry.hosts);
+                    routing.add_hosts(&owner, entry);
                 }
             }
         }
         routing
+    }
+
+    fn add_hosts(&mut self, owner: &ObjectName, entry: &'a ServiceEntry) {
+        for host in &entry.hosts {
+            self.by_host.entry(host).or_default().push((owner.clone(), entry));
+        }
     }
 
     pub(crate) fn detours<K: Key>(&self, engine: &Engine<K>) -> Vec<Detour> {
@@ -80,51 +101,67 @@ impl<'a> Routing<'a> {
             return all;
         }
         for (name, spec) in self.services.iter().filter(|(_, spec)| spec.no_address.is_none()) {
-            let Some((waypoint, namespace)) = engine.binding_of(name).waypoint.zip(name.namespace.as_ref())
-            else {
-                continue;
-            };
-            let hosts = [Host::new(name.name.as_str(), namespace.as_str())];
-            let addresses = AddressRanges::of(spec.addresses.iter().copied().map(Cidr::host));
-            for port in spec.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
-                let mut destinations = self.other_servers(name, spec, port);
-                for destination in self.routed((name, &hosts), (&addresses, port.port), &waypoint) {
-                    match destination {
-                        // The Service's own address leads to the pods of one of its ports.
-                        Destination::Original(_, used) => destinations.extend(self.of_port(name, spec, used)),
-                        other => destinations.push(other),
-                    }
-                }
-                let (origin, waypoint, addresses) =
-                    (Origin::Service(name.clone()), waypoint.clone(), addresses.clone());
-                all.push(Detour { origin, waypoint, addresses, port: port.port, destinations });
+            for waypoint in engine.binding_of(name).waypoints() {
+                all.extend(self.of_service(name, spec, waypoint));
             }
         }
         for (name, entry) in &self.entries {
-            let Some(waypoint) = waypoint_of(engine, name, &entry.labels) else { continue };
-            let addresses = AddressRanges::of(entry.addresses.iter().copied());
-            for port in &entry.ports {
-                let mut destinations = self.entry_servers(name, entry, port);
-                destinations.extend(self.routed((name, &entry.hosts), (&addresses, port.number), &waypoint));
-                all.push(Detour {
-                    origin: Origin::Entry(name.clone(), entry.hosts.clone()),
-                    waypoint: waypoint.clone(),
-                    addresses: addresses.clone(),
-                    port: port.number,
-                    destinations,
-                });
+            let Some(namespace) = &name.namespace else { continue };
+            for waypoint in Binding::new(&entry.labels, namespace, engine.namespace(namespace)).waypoints() {
+                all.extend(self.of_entry(name, entry, waypoint));
             }
         }
         all.retain(|detour| !detour.destinations.is_empty());
         all
     }
 
-    /// Returns the destinations of the routes for a Service or ServiceEntry. Only routes in that object's namespace or in the
-    /// waypoint's namespace apply. A destination's own routes are not followed (Istio, `listener_waypoint.go`).
+    fn of_service(&self, name: &ObjectName, spec: &ServiceSpec, waypoint: &ObjectName) -> Vec<Detour> {
+        let mut all = Vec::new();
+        let Some(namespace) = &name.namespace else { return all };
+        let hosts = [Host::new(name.name.as_str(), namespace.as_str())];
+        let addresses = AddressRanges::of(spec.addresses.iter().copied().map(Cidr::host));
+        for port in spec.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
+            let mut destinations = self.other_servers(name, spec, port);
+            for destination in self.routed((name, &hosts), (&addresses, port.port), waypoint) {
+                match destination {
+                    // The Service's own address leads to the pods of one of its ports.
+                    Destination::Original(_, used) => {
+                        destinations
+                            .extend(self.of_port(name, spec, used).into_iter().map(Destination::plain));
+                    }
+                    other => destinations.push(other),
+                }
+            }
+            let (origin, waypoint, addresses) =
+                (Origin::Service(name.clone()), waypoint.clone(), addresses.clone());
+            all.push(Detour { origin, waypoint, addresses, port: port.port, destinations });
+        }
+        all
+    }
+
+    fn of_entry(&self, name: &ObjectName, entry: &ServiceEntry, waypoint: &ObjectName) -> Vec<Detour> {
+        let mut all = Vec::new();
+        let addresses = AddressRanges::of(entry.addresses.iter().copied());
+        for port in &entry.ports {
+            let mut destinations = self.entry_servers(name, entry, port);
+            destinations.extend(self.routed((name, &entry.hosts), (&addresses, port.number), waypoint));
+            all.push(Detour {
+                origin: Origin::Entry(name.clone(), entry.hosts.clone()),
+                waypoint: waypoint.clone(),
+                addresses: addresses.clone(),
+                port: port.number,
+                destinations,
+            });
+        }
+        all
+    }
+
+    /// Returns the destinations of the routes and DestinationRules for a Service or ServiceEntry. Only routes in that object's
+    /// namespace or in the waypoint's namespace apply. A destination's own routes are not followed (Istio, `listener_waypoint.go`).
     fn routed(
         &self,
         (name, hosts): (&ObjectName, &[Host]),
-        used @ (_, port): (&AddressRanges, u16),
+        used @ (addresses, port): (&AddressRanges, u16),
         waypoint: &ObjectName,
     ) -> Vec<Destination> {
         let is_parent = |(parent, only): &(Parent, Option<u16>)| {
@@ -137,6 +174,7 @@ impl<'a> Routing<'a> {
         let other = waypoint.namespace.iter().filter(|_| waypoint.namespace != name.namespace);
         let namespaces = name.namespace.iter().chain(other).filter_map(|it| self.namespaces.get(it));
         let mut all = Vec::new();
+        let mut passes_through = hosts.iter().any(|host| self.passes_through(host, waypoint));
         for rules in namespaces.flat_map(|it| &it.rules).filter(|rules| rules.parents.iter().any(is_parent)) {
             let mut backends = Vec::from_iter(&rules.backends);
             for delegate in rules.delegates.iter().filter_map(|key| self.routes.get(key)) {
@@ -145,10 +183,21 @@ impl<'a> Routing<'a> {
                 }
             }
             for (host, written) in backends {
-                all.extend(self.servers_of(host, *written, used));
+                let (host, written) = self.without_alias(host).unwrap_or((host, *written));
+                passes_through |= self.passes_through(host, waypoint);
+                all.extend(self.servers_of(host, written, used));
             }
         }
+        if passes_through {
+            all.push(Destination::Original(addresses.clone(), port));
+        }
         all
+    }
+
+    /// Returns the host and the port that an XBackend stands for. A ServiceEntry may have the same host.
+    fn without_alias(&self, host: &Host) -> Option<(&Host, Option<u16>)> {
+        let entry = self.aliases.get(host)?;
+        Some((entry.hosts.first()?, entry.ports.first().map(|port| port.number)))
     }
 
     /// Returns the servers of a route's destination. Without a port, that is its only one, or else the one that the client used.
@@ -178,6 +227,21 @@ impl<'a> Routing<'a> {
         all
     }
 
+    /// Returns true if a waypoint may send the requests for a host to the address that the client has used. It does so for a
+    /// headless Service too (Istio, `convertResolution`). It takes DestinationRules from three namespaces (`destinationRule`).
+    fn passes_through(&self, host: &Host, waypoint: &ObjectName) -> bool {
+        let service = host.service().and_then(|name| self.services.get(&name));
+        if service.is_some_and(|(_, spec)| spec.no_address.as_deref() == Some("None")) {
+            return true;
+        }
+        let entries = self.by_host.get(host).into_iter().flatten().map(|(name, _)| name);
+        let owners = entries.chain(service.map(|(name, _)| name)).chain([waypoint]);
+        let root = ROOT_NAMESPACE.parse::<Name>().ok();
+        let namespaces = owners.flat_map(|owner| &owner.namespace).chain(&root);
+        let mut rules = namespaces.filter_map(|it| self.namespaces.get(it)).flat_map(|it| &it.passthrough);
+        rules.any(|rule| rule.overlaps(host))
+    }
+
     /// Returns all servers of a Service's TCP port.
     fn of_port(&self, name: &ObjectName, spec: &ServiceSpec, number: u16) -> Vec<Destination> {
         let mut all = Vec::new();
@@ -191,14 +255,21 @@ impl<'a> Routing<'a> {
     /// Returns the servers of a Service's port, apart from the pods that its selector matches.
     fn other_servers(&self, name: &ObjectName, spec: &ServiceSpec, port: &ServicePort) -> Vec<Destination> {
         if spec.selector.is_empty() {
-            return self.backends(name, port.port);
+            return self.backends(name, port.port).map(Destination::Address).collect();
         }
         let (port_name, target_port) = match ports(&port.target) {
             Ports::Range(number, _) => (port.name.clone(), number),
             Ports::Named(name) => (name, 0),
         };
+        // A backend does not record which port of the Service it belongs to.
+        let is_target = |number: u16, of: &ServicePort| ports(&of.target) == Ports::Range(number, number);
+        let servers = self.outside_backends(name, port.port).filter(|server| {
+            is_target(server.port(), port) || !spec.ports.iter().any(|other| is_target(server.port(), other))
+        });
+        let mut all = Vec::from_iter(servers.map(Destination::Address));
         let port = EntryPort { name: port_name, number: port.port, target_port };
-        self.workloads(name, &spec.selector).flat_map(|server| self.listed(server, &port)).collect()
+        all.extend(self.workloads(name, &spec.selector).flat_map(|server| self.listed(server, &port)));
+        all
     }
 
     fn entry_servers(&self, name: &ObjectName, entry: &ServiceEntry, port: &EntryPort) -> Vec<Destination> {
@@ -230,11 +301,15 @@ impl<'a> Routing<'a> {
         })
     }
 
-    fn backends(&self, service: &ObjectName, port: u16) -> Vec<Destination> {
+    fn backends(&self, service: &ObjectName, port: u16) -> impl Iterator<Item = SocketAddr> {
         let all = self.services.backends(service).unwrap_or_default().iter();
         let tcp = all.filter(|backend| backend.protocol == TCP);
-        tcp.map(|backend| Destination::Address((backend.address, backend.port.unwrap_or(port)).into()))
-            .collect()
+        tcp.map(move |backend| SocketAddr::new(backend.address, backend.port.unwrap_or(port)))
+    }
+
+    /// Returns the endpoints that a Service's selector does not reveal: pods in their node's network, and those added by hand.
+    fn outside_backends(&self, service: &ObjectName, port: u16) -> impl Iterator<Item = SocketAddr> {
+        self.backends(service, port).filter(|server| !self.pools.contains(server.ip()))
     }
 
     /// Returns the servers at an address or a name that an entry lists. Unix sockets are skipped.
@@ -243,8 +318,11 @@ impl<'a> Routing<'a> {
         let mut all = Vec::new();
         for (name, spec) in self.services_at(&server.address) {
             if spec.selector.is_empty() {
-                all.extend(self.backends(name, port));
-            } else if spec.no_address.is_some() {
+                all.extend(self.backends(name, port).map(Destination::Address));
+                continue;
+            }
+            all.extend(self.outside_backends(name, port).map(Destination::Address));
+            if spec.no_address.is_some() {
                 all.extend(pods(name, &spec.selector, Ports::Range(port, port)));
             } else {
                 let served = spec.ports.iter().filter(|it| it.port == port);
@@ -252,9 +330,9 @@ impl<'a> Routing<'a> {
             }
         }
         if !all.is_empty() {
-            return all;
+            return all.into_iter().map(Destination::plain).collect();
         }
-        if let Ok(address) = server.address.parse() {
+        if let Some(address) = server.address.parse().ok().or_else(|| address_in_name(&server.address)) {
             return vec![Destination::Address(SocketAddr::new(address, port))];
         }
         // A wildcard stands for the names that rules tell apart, and for one that they do not mention.
@@ -283,9 +361,10 @@ impl<'a> Routing<'a> {
     }
 }
 
-fn waypoint_of<K: Key>(engine: &Engine<K>, name: &ObjectName, labels: &Labels) -> Option<ObjectName> {
-    let namespace = name.namespace.as_ref()?;
-    super::waypoint::used_by(labels, namespace, engine.namespace(namespace))
+/// Returns the address in a name such as `10-244-1-5.shop.pod.cluster.local`.
+fn address_in_name(name: &str) -> Option<IpAddr> {
+    let [address, _, "pod", ..] = Vec::from_iter(name.split('.'))[..] else { return None };
+    [".", ":"].into_iter().find_map(|separator| address.replace('-', separator).parse().ok())
 }
 
 fn target(port: &EntryPort) -> u16 {
@@ -295,5 +374,5 @@ fn target(port: &EntryPort) -> u16 {
 /// Returns the pods with these labels in the namespace of `owner`. Without labels, there are none.
 fn pods(owner: &ObjectName, labels: &BTreeMap<String, String>, port: Ports) -> Option<Destination> {
     let namespace = owner.namespace.clone().filter(|_| !labels.is_empty())?;
-    Some(Destination::Pods { namespace, labels: labels.clone(), port })
+    Some(Destination::Pods { namespace, labels: labels.clone(), port, is_plain: false })
 }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use tartan_model::{Name, ObjectName, Order};
 use tartan_objects::endpoint::valid_labels;
 use tartan_objects::istio::{
-    GATEWAY_NAME, MANAGED, USE_WAYPOINT, WAYPOINT_FOR, WAYPOINT_NAMESPACE, is_waypoint,
+    CANARY, CANARY_NAMESPACE, GATEWAY_NAME, MANAGED, USE_WAYPOINT, WAYPOINT_FOR, WAYPOINT_NAMESPACE,
+    is_waypoint,
 };
 use tartan_objects::label::{LabelValue, Labels};
 
@@ -28,11 +29,30 @@ pub(crate) fn used_by(own: &Labels, namespace: &Name, of_namespace: Option<&Labe
     if is_waypoint(own) {
         return None;
     }
+    named_by([USE_WAYPOINT, WAYPOINT_NAMESPACE], own, namespace, of_namespace)
+}
+
+/// Returns the second waypoint of a Service. It is inherited from the namespace only together with the first.
+pub(crate) fn canary_of(
+    own: &Labels,
+    namespace: &Name,
+    of_namespace: Option<&LabelMap>,
+) -> Option<ObjectName> {
+    let of_namespace = of_namespace.filter(|_| !own.contains_key(USE_WAYPOINT));
+    named_by([CANARY, CANARY_NAMESPACE], own, namespace, of_namespace)
+}
+
+fn named_by(
+    [name_key, namespace_key]: [&str; 2],
+    own: &Labels,
+    namespace: &Name,
+    of_namespace: Option<&LabelMap>,
+) -> Option<ObjectName> {
     let own = |key: &str| own.get(key).map(LabelValue::as_str);
     let inherited = |key: &str| of_namespace.and_then(|labels| labels.get(key)).map(String::as_str);
-    let (name, waypoint_namespace) = match own(USE_WAYPOINT) {
-        Some(name) => (name, own(WAYPOINT_NAMESPACE)),
-        None => (inherited(USE_WAYPOINT)?, inherited(WAYPOINT_NAMESPACE)),
+    let (name, waypoint_namespace) = match own(name_key) {
+        Some(name) => (name, own(namespace_key)),
+        None => (inherited(name_key)?, inherited(namespace_key)),
     };
     let name = Some(name).filter(|name| *name != NONE)?.parse().ok()?;
     let namespace = waypoint_namespace.map_or_else(|| Some(namespace.clone()), |text| text.parse().ok())?;

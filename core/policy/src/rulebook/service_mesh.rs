@@ -21,7 +21,7 @@ use crate::index::Slot;
 use crate::kubernetes::ports;
 use crate::labels::POOLS;
 use crate::mesh::asking::AskingWaypoints;
-use crate::mesh::detour::{Detour, Detours, Origin};
+use crate::mesh::detour::{Destination, Detour, Detours, Origin};
 use crate::mesh::detour_journey::DetourJourney;
 use crate::mesh::hazards;
 use crate::mesh::ports::target_ports;
@@ -137,6 +137,26 @@ impl<K: Key> Rulebook<K> {
     /// Returns true if a route or a ServiceEntry leads a waypoint's requests for this address to other servers.
     pub fn has_detour(&self, waypoint: IpAddr, server: SocketAddr) -> bool {
         self.detours_of(waypoint, server).next().is_some()
+    }
+
+    /// Returns the cluster IPs of a Service, if a waypoint can lead this port to a server that is not one of the Service's endpoints.
+    pub fn routed_addresses(&self, service: &ObjectName, port: u16) -> &[IpAddr] {
+        let detour = self.engine.detours().of(&Addressing::Service(service.clone(), port), port);
+        let Some((detour, (_, spec))) = detour.zip(self.services.get(service)) else { return &[] };
+        let has_other_servers = |destination: &Destination| match destination {
+            Destination::Pods { namespace, labels, .. } => {
+                let is_own = service.namespace.as_ref() == Some(namespace) && *labels == spec.selector;
+                !is_own && spec.addresses.iter().any(|it| !destination.servers(&self.engine, *it).is_empty())
+            }
+            Destination::Address(server) => self
+                .services
+                .backends(service)
+                .unwrap_or_default()
+                .iter()
+                .all(|own| own.address != server.ip()),
+            Destination::Original(..) | Destination::Name(..) => true,
+        };
+        if detour.destinations.iter().any(has_other_servers) { &spec.addresses } else { &[] }
     }
 
     fn detours_of(&self, waypoint: IpAddr, server: SocketAddr) -> impl Iterator<Item = &Detour> {

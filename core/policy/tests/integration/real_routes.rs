@@ -116,7 +116,7 @@ impl Run {
     fn passes(&self, client: IpAddr) -> bool {
         let (waypoint, target) = (address(&self.cluster, "way/waypoint"), self.routing.target(&self.book));
         let mut last_hop = flow(waypoint, self.server());
-        if self.routing.server.ends_with("/web") {
+        if self.routing.server.ends_with("/web") && !self.name.starts_with("untunneled") {
             last_hop.port = 15008;
         }
         let hops = [flow(client, SocketAddr::new(waypoint, 15008)), last_hop];
@@ -176,8 +176,7 @@ fn explanations_agree_with_every_answer() {
     replay(|run, client, has_succeeded| {
         let target = run.routing.target(&run.book);
         let (flow, addressing) = match run.routing.target {
-            // A Service is explained by its pods, so one without any has no verdict.
-            "way/front" => return true,
+            "way/front" => (flow(client, target), Addressing::Service("way/front".parse().unwrap(), 80)),
             "way/web" => {
                 let pod = SocketAddr::new(address(&run.cluster, "way/web"), 8080);
                 (flow(client, pod), Addressing::Service("way/web".parse().unwrap(), 80))
@@ -241,27 +240,35 @@ fn only_routes_that_the_waypoint_uses_close_it() {
 }
 
 #[test]
-fn a_route_to_an_entry_without_resolution_leads_to_the_address_that_the_client_used() {
-    let objects = [
-        (
-            "ServiceEntry",
-            "way",
-            "hosts: [out.example], addresses: [172.30.255.254], ports: [{number: 80}], \
-            resolution: STATIC, endpoints: [{address: 192.0.2.1}]",
-        ),
-        ("ServiceEntry", "plain", "hosts: [any.example], ports: [{number: 80}], resolution: NONE"),
-        (
-            "VirtualService",
-            "way",
-            "hosts: [out.example], http: [{route: [{destination: {host: any.example}}]}]",
-        ),
-    ];
-    let [entry, any, rules] = objects.map(|(kind, namespace, spec)| {
-        let metadata = format!("metadata: {{name: out, namespace: {namespace}}}");
-        format!("{{apiVersion: networking.istio.io/v1, kind: {kind}, {metadata}, spec: {{{spec}}}}}")
-    });
-    assert!(is_open(&[&entry, &any]));
-    assert!(!is_open(&[&entry, &any, &rules]));
+fn only_a_passthrough_rule_for_the_entry_leads_to_the_address_that_the_client_used() {
+    let entry = Routing::named("entry-with-passthrough").objects[0];
+    for (namespace, host, balancer, expected) in [
+        ("way", "out.example", "PASSTHROUGH", false),
+        ("way", "out.example", "ROUND_ROBIN", true),
+        ("way", "other.example", "PASSTHROUGH", true),
+        ("amb", "out.example", "PASSTHROUGH", true),
+    ] {
+        let rule = format!(
+            "{{apiVersion: networking.istio.io/v1, kind: DestinationRule, \
+             metadata: {{name: out, namespace: {namespace}}}, spec: {{host: {host}, trafficPolicy: {{loadBalancer: {{simple: {balancer}}}}}}}}}"
+        );
+        assert_eq!(is_open(&[entry, &rule]), expected, "{namespace} {host} {balancer}");
+    }
+}
+
+#[test]
+fn a_backend_closes_the_waypoint_only_with_a_route() {
+    let objects = Routing::named("backend-with-a-name").objects;
+    assert_eq!([is_open(&objects[..1]), is_open(&objects)], [true, false]);
+}
+
+#[test]
+fn a_canary_waypoint_has_the_same_routes() {
+    let labels =
+        "labels: {istio.io/use-waypoint: old, istio.io/use-waypoint-canary: waypoint}, namespace: way";
+    let entry = Routing::named("entry-with-an-address").objects[0].replace("namespace: way", labels);
+    assert!(!is_open(&[&entry]));
+    assert!(is_open(&[&entry.replace("canary: waypoint", "canary: none")]));
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Tests network policies with Istio's tunnel, in the cluster of the [trial](crate::real_istio).
 
+use std::borrow::Borrow;
+
 use proptest::prelude::*;
 use proptest::sample::select;
 use tartan_api::explain::{Explain, Party};
 use tartan_model::{ProtocolNumber, Verdict};
-use tartan_objects::object::parse;
+use tartan_objects::object::{Object, parse};
+use tartan_oracle::reference::Cluster;
 use tartan_policy::PolicyWarning;
 use tartan_policy::analysis::{Finding, OfflineCluster, lint};
 use tartan_policy::explain::Flow;
@@ -14,7 +17,10 @@ use crate::real_istio::{
 };
 use crate::tables::{Book, Tables, apply_update, load_cluster, updates_for};
 
-const PEERS: [&str; 9] = [
+const EARLY_TIER: &str = "{apiVersion: projectcalico.org/v3, kind: Tier, metadata: {name: early}, spec: {order: 1, defaultAction: Pass}}";
+const PEERS: [&str; 11] = [
+    "",
+    "",
     "",
     "nets: [10.244.0.0/16],",
     "nets: [10.244.1.0/24],",
@@ -39,11 +45,12 @@ const OF_ISTIO: [&str; 6] = [
 
 /// Generates the namespace and the spec of a Calico policy that does not name the tunnel's port.
 fn policy() -> impl Strategy<Value = (&'static str, String)> {
-    let rule = (select(&["Allow", "Allow", "Deny"][..]), select(&PEERS[..]), select(&PORTS[..]));
-    let selector = select(&["all()", "app == 'web'", "app == 'frontend'"][..]);
-    let parts =
-        (select(&["*", "*", "way", "amb"][..]), selector, any::<bool>(), prop::collection::vec(rule, 1..4));
-    parts.prop_map(|(namespace, selector, is_ingress, rules)| {
+    let actions = select(&["Allow", "Allow", "Allow", "Deny", "Deny", "Pass"][..]);
+    let rule = (actions, select(&PEERS[..]), select(&PORTS[..]));
+    let selector = select(&["all()", "all()", "app == 'web'", "app == 'frontend'"][..]);
+    let places = (select(&["*", "*", "way", "amb"][..]), select(&["default", "default", "early"][..]));
+    let parts = (places, selector, any::<bool>(), prop::collection::vec(rule, 1..5));
+    parts.prop_map(|((namespace, tier), selector, is_ingress, rules)| {
         let text = |(action, peer, ports): &(&str, &str, &str)| {
             let (source, destination) = if is_ingress { (*peer, "") } else { ("", *peer) };
             let protocol = if ports.is_empty() { "" } else { "protocol: TCP, " };
@@ -53,7 +60,56 @@ fn policy() -> impl Strategy<Value = (&'static str, String)> {
         };
         let rules = Vec::from_iter(rules.iter().map(text)).join(", ");
         let direction = if is_ingress { "ingress" } else { "egress" };
-        (namespace, format!("{{selector: {selector}, {direction}: [{rules}]}}"))
+        (namespace, format!("{{tier: {tier}, selector: {selector}, {direction}: [{rules}]}}"))
+    })
+}
+
+/// Generates the spec of an ingress policy for `way`, whose rules often overlap.
+fn dense_policy() -> impl Strategy<Value = String> {
+    let rule = (
+        select(&["Allow", "Deny", "Pass"][..]),
+        select(&["", "", "way", "amb"][..]),
+        select(&[false, false, true][..]),
+    );
+    let parts = (select(&["default", "early"][..]), any::<bool>(), prop::collection::vec(rule, 1..3));
+    parts.prop_map(|(tier, is_for_all, rules)| {
+        let rules = rules.into_iter().map(|(action, from, has_port)| ingress_rule(action, from, has_port));
+        ingress_policy(tier, is_for_all, &Vec::from_iter(rules))
+    })
+}
+
+/// Returns a rule for a namespace unless `from` is empty, and optionally for port 8080.
+fn ingress_rule(action: &str, from: &str, has_port: bool) -> String {
+    let mut text = format!("action: {action}");
+    if !from.is_empty() {
+        text += &format!(", source: {{namespaceSelector: projectcalico.org/name == '{from}'}}");
+    }
+    if has_port {
+        text += ", protocol: TCP, destination: {ports: [8080]}";
+    }
+    format!("{{{text}}}")
+}
+
+fn ingress_policy(tier: &str, is_for_all: bool, rules: &[impl Borrow<str>]) -> String {
+    let selector = if is_for_all { "all()" } else { "app == 'web'" };
+    format!("{{tier: {tier}, selector: {selector}, ingress: [{}]}}", rules.join(", "))
+}
+
+fn with_early_tier(mut cluster: Cluster) -> Cluster {
+    let Object::Policy(tier) = parse("test.yaml", EARLY_TIER).unwrap().remove(0) else { panic!() };
+    cluster.objects.push(tier);
+    cluster
+}
+
+/// For a client in `amb` and one in `way`, returns whether a request to `way/web` passes the waypoint, and whether it may.
+fn through_waypoint(specs: &[String]) -> [(bool, bool); 2] {
+    let cluster =
+        with_early_tier(cluster(&Vec::from_iter(specs.iter().map(|spec| ["calico", "way", spec])), false));
+    let (book, requests) = (load_cluster(&cluster, None), requests(&cluster));
+    let is_allowed = allowed_as_written(&cluster);
+    ["amb/other to way/web", "way/frontend to way/web"].map(|start| {
+        let (_, legs) = requests.iter().find(|(name, _)| name.starts_with(start)).unwrap();
+        (explain(&book, &legs[0]).verdict == Verdict::Allow, is_allowed(&legs[0]))
     })
 }
 
@@ -65,6 +121,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases()))]
 
     #[test]
+    fn no_waypoint_bypasses_overlapping_rules(specs in prop::collection::vec(dense_policy(), 2..5)) {
+        prop_assert!(!through_waypoint(&specs).contains(&(true, false)));
+    }
+
+    #[test]
     fn no_tunnel_bypasses_a_policy_in_any_order_of_updates(
         random in prop::collection::vec(policy(), 1..4),
         case in select(&OF_ISTIO[..]),
@@ -74,7 +135,7 @@ proptest! {
     ) {
         let mut policies: Vec<[&str; 3]> = policies_of(case);
         policies.extend(random.iter().map(|(namespace, spec)| ["calico", *namespace, spec.as_str()]));
-        let mut cluster = cluster(&policies, is_asking);
+        let mut cluster = with_early_tier(cluster(&policies, is_asking));
         if has_plain_server {
             cluster.namespaces.get_mut(&"svc".parse().unwrap()).unwrap().remove("istio.io/dataplane-mode");
         }
@@ -99,6 +160,36 @@ proptest! {
             let explained = explain(&book, &legs[0]);
             prop_assert!(explained.verdict == Verdict::Deny || is_allowed(&legs[0]), "{}: {:?}", name, explained);
         }
+    }
+}
+
+#[test]
+fn a_waypoint_skips_no_denial_by_its_own_identity() {
+    let [own, all, nobody, port, passed, other] = [
+        ("Allow", "way", false),
+        ("Allow", "", false),
+        ("Deny", "", false),
+        ("Deny", "", true),
+        ("Pass", "amb", false),
+        ("Allow", "ops", false),
+    ]
+    .map(|(action, from, has_port)| ingress_rule(action, from, has_port));
+    let [own, all, nobody, port, passed, other] =
+        [&own, &all, &nobody, &port, &passed, &other].map(String::as_str);
+    let pod = "{action: Deny, destination: {selector: app == 'web'}}";
+    let [of_all, of_web] =
+        [true, false].map(|it| move |tier: &str, rules: &[&str]| ingress_policy(tier, it, rules));
+    for (specs, is_open) in [
+        (vec![of_web("default", &[own, port, all])], false),
+        (vec![of_all("default", &[own, port, all])], false),
+        (vec![of_all("default", &[own, pod, all])], false),
+        (vec![of_all("early", &[own]), of_web("default", &[other])], false),
+        (vec![of_web("early", &[passed]), of_all("early", &[all]), of_all("default", &[own])], false),
+        (vec![of_all("early", &[passed, all]), of_web("default", &[nobody])], false),
+        (vec![of_all("default", &[own]), of_web("default", &[nobody])], true),
+        (vec![of_all("early", &[own, nobody]), of_web("default", &[other])], true),
+    ] {
+        assert_eq!(through_waypoint(&specs), [(false, false), (is_open, true)], "{specs:?}");
     }
 }
 

@@ -16,7 +16,12 @@ const CAPABILITIES: u64 = 1 << 10 | 1 << 12 | 1 << 13 | 1 << 21;
 const RARE: [&str; 8] =
     ["addressblocks", "blockaffinities", "delete", "endpoints", "events", "get", "ipamblocks", "services"];
 /// The API groups that agents read only in a cluster with a waypoint.
-const OF_WAYPOINTS: [&str; 2] = ["networking.istio.io", "gateway.networking.k8s.io"];
+const OF_WAYPOINTS: [&str; 4] = [
+    "networking.istio.io",
+    "gateway.networking.k8s.io",
+    "gateway.networking.x-k8s.io",
+    "inference.networking.k8s.io",
+];
 /// The prefix of the pseudo-resources for tiered policies. Only Calico's own API server checks permissions on them.
 const TIER_PREFIX: &str = "tier.";
 

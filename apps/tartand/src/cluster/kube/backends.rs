@@ -1,13 +1,13 @@
 //! Collects the backends of Services from EndpointSlices, for policy rules that refer to Services.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tartan_decide::Update;
-use tartan_model::{Name, ObjectName};
+use tartan_model::{Cidr, Name, ObjectName};
 use tartan_objects::calico::{CalicoPolicySpec, CalicoRule};
 use tartan_objects::object::PolicyObject;
-use tartan_services::{Catalog, EndpointSlice};
+use tartan_services::{Catalog, Endpoint, EndpointSlice};
 
 /// The backends of all Services. Only those of Services that policies refer to are reported to the agent.
 #[derive(Default)]
@@ -17,6 +17,10 @@ pub(super) struct Backends {
     named: BTreeSet<ObjectName>,
     /// The Services without a selector. They count as named once the cluster has a waypoint, which may forward to their backends.
     without_selector: BTreeSet<ObjectName>,
+    /// The Services whose slices have changed. Beside a waypoint, they count as named if an endpoint is outside the pools.
+    unchecked: BTreeSet<ObjectName>,
+    /// By network.
+    pools: BTreeMap<String, Vec<Cidr>>,
     has_waypoint: bool,
 }
 
@@ -37,9 +41,25 @@ impl Backends {
         self.name(BTreeSet::new())
     }
 
+    /// Records a network's pools. Returns updates with the backends that have become relevant.
+    pub(super) fn note_pools(&mut self, network: &str, pools: Vec<Cidr>) -> Vec<Update> {
+        self.pools.insert(network.into(), pools);
+        self.name(BTreeSet::new())
+    }
+
     fn name(&mut self, mut services: BTreeSet<ObjectName>) -> Vec<Update> {
         if self.has_waypoint {
             services.append(&mut self.without_selector);
+        }
+        if self.has_waypoint && !self.pools.is_empty() {
+            for service in std::mem::take(&mut self.unchecked) {
+                let is_pod = |endpoint: &Endpoint| {
+                    self.pools.values().flatten().any(|pool| pool.contains(endpoint.address))
+                };
+                if !self.catalog.endpoints(&service).all(is_pod) {
+                    services.insert(service);
+                }
+            }
         }
         services.retain(|service| self.named.insert(service.clone()));
         services.into_iter().map(|service| self.update(service)).collect()
@@ -52,8 +72,18 @@ impl Backends {
 
     /// Records an EndpointSlice, or its deletion. Returns updates for the affected Services that policies refer to.
     pub(super) fn take(&mut self, slice: &str, endpoints: Option<Arc<EndpointSlice>>) -> Vec<Update> {
-        let changed = self.catalog.set_slice(slice, endpoints);
-        changed.into_iter().filter(|it| self.named.contains(it)).map(|it| self.update(it)).collect()
+        let mut updates = Vec::new();
+        for service in self.catalog.set_slice(slice, endpoints) {
+            if self.named.contains(&service) {
+                updates.push(self.update(service));
+            } else if self.catalog.slices(&service).next().is_some() {
+                self.unchecked.insert(service);
+            } else {
+                self.unchecked.remove(&service);
+            }
+        }
+        updates.extend(self.name(BTreeSet::new()));
+        updates
     }
 
     fn update(&self, service: ObjectName) -> Update {
@@ -107,6 +137,18 @@ mod tests {
         });
         PolicyObject::from_stored(PolicyObjectKind::CalicoNetworkPolicy, object.to_string().as_bytes())
             .unwrap()
+    }
+
+    #[test]
+    fn a_waypoint_needs_the_backends_of_services_with_endpoints_outside_the_pools() {
+        let mut backends = Backends::default();
+        let port = || json!({"port": 9100});
+        assert_eq!(backends.take("shop/web-x7", Some(slice("10.244.1.2", port()))), []);
+        assert_eq!(backends.note_waypoint(), []);
+        assert_eq!(backends.note_pools("default", vec!["10.244.0.0/16".parse().unwrap()]), []);
+        let updates = backends.take("shop/web-x7", Some(slice("172.30.0.2", port())));
+        let backend = Backend { address: "172.30.0.2".parse().unwrap(), protocol: 6, port: Some(9100) };
+        assert_eq!(updates, [Update::ServiceBackends("shop/web".parse().unwrap(), Some(vec![backend]))]);
     }
 
     #[test]

@@ -581,6 +581,9 @@ impl Reader {
         // Never give Services addresses from the network's pools. IPPools replace these only while IPPools exist.
         self.load_balancers
             .take_network(name, versions.iter().flat_map(|network| network.ranges()).collect());
+        let backends =
+            self.backends.note_pools(name, versions.last().into_iter().flat_map(Network::ranges).collect());
+        self.update(backends);
         let has_services = versions.iter().any(|network| network.services);
         self.api_servers.set_network(name, has_services);
         if has_services {

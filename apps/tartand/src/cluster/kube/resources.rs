@@ -23,6 +23,8 @@ const GATEWAY_ROUTES: [&str; 3] = [
     "/apis/gateway.networking.k8s.io/v1beta1",
     "/apis/gateway.networking.k8s.io/v1alpha2",
 ];
+const EXPERIMENTAL_GATEWAYS: &str = "/apis/gateway.networking.x-k8s.io/v1alpha1";
+const INFERENCE: &str = "/apis/inference.networking.k8s.io/v1";
 
 /// One of Calico's two API groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -137,9 +139,17 @@ pub(super) fn cluster_networks() -> Resource {
 
 /// Returns the resource of a kind of route, in the newest version that the cluster serves.
 pub(super) fn of_routes(kind: RouteKind, plural: &'static str) -> Resource {
-    let is_istios =
-        matches!(kind, RouteKind::ServiceEntry | RouteKind::WorkloadEntry | RouteKind::VirtualService);
-    let [new, old, older] = if is_istios { ISTIO_ROUTES } else { GATEWAY_ROUTES };
+    let [new, old, older] = match kind {
+        RouteKind::ServiceEntry
+        | RouteKind::WorkloadEntry
+        | RouteKind::VirtualService
+        | RouteKind::DestinationRule => ISTIO_ROUTES,
+        RouteKind::HttpRoute | RouteKind::GrpcRoute | RouteKind::TcpRoute | RouteKind::TlsRoute => {
+            GATEWAY_ROUTES
+        }
+        RouteKind::XBackend => return Resource::custom(EXPERIMENTAL_GATEWAYS, plural).optional(),
+        RouteKind::InferencePool => return Resource::custom(INFERENCE, plural).optional(),
+    };
     Resource::custom(new, plural).or_in(old, plural).or_in(older, plural).optional()
 }
 

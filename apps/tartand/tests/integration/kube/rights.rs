@@ -96,7 +96,7 @@ fn api(group: &str, plural: &str) -> String {
         "policy.networking.k8s.io" if plural.contains("admin") => "v1alpha1",
         "policy.networking.k8s.io" => "v1alpha2",
         "projectcalico.org" => "v3",
-        "tartan.dev" => "v1alpha1",
+        "gateway.networking.x-k8s.io" | "tartan.dev" => "v1alpha1",
         _ => "v1",
     };
     format!("/apis/{group}/{version}")

@@ -18,6 +18,7 @@ mod interner;
 mod lint;
 mod offline;
 mod pairs;
+mod readdressing;
 mod rows;
 mod samples;
 mod sides;

@@ -1,5 +1,6 @@
 //! Builds a model of a cluster from manifest files, so that policies can be analyzed without a running agent.
 
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use tartan_objects::object::{Object, PolicyObject};
 use thiserror::Error;
 
 use super::felix::{self, FelixWarning};
+use super::readdressing::Readdressing;
 use super::{EvaluatedEnds, Party, Survey};
 use crate::engine::DEFAULT_ALLOW;
 use crate::explain::{Explanation, Flow};
@@ -54,6 +56,9 @@ pub struct OfflineCluster {
     pools: Vec<Cidr>,
     /// The ClusterNetworks among the manifests.
     networks: Vec<Network>,
+    /// These two are created on first use, and dropped when `book` changes.
+    samples: OnceCell<Vec<IpAddr>>,
+    readdressing: RefCell<Option<Readdressing>>,
 }
 
 /// The reason why a connection between two parties cannot be evaluated.
@@ -97,7 +102,7 @@ impl OfflineCluster {
             return Vec::new();
         }
         let is_free = |address: &IpAddr| self.book.engine().endpoints_at(*address).next().is_none();
-        let mut bases = self.book.sample_addresses();
+        let mut bases = self.sample_addresses();
         if self.book.enforced_policies().any(Policy::has_ranges) {
             bases.extend(self.pools.iter().map(Cidr::first));
         }
@@ -114,6 +119,8 @@ impl OfflineCluster {
             host_interfaces: BTreeMap::new(),
             pools: pools_of(objects),
             networks: networks_of(objects).collect(),
+            samples: OnceCell::new(),
+            readdressing: RefCell::default(),
         };
         site.book.set_service_mesh(has_service_mesh(objects));
         let (mut pods, mut nodes) = (BTreeMap::new(), Nodes::default());
@@ -185,8 +192,7 @@ impl OfflineCluster {
         for (key, route) in routes {
             self.book.put_route(key, Some(Arc::new(route.clone())));
         }
-        self.book.settle();
-        self
+        self.settled()
     }
 
     /// Turns network policy off for these pods, each named as `NAMESPACE/NAME`.
@@ -195,8 +201,16 @@ impl OfflineCluster {
         for pod in pods {
             self.book.set_endpoint(pod, None);
         }
+        self.settled()
+    }
+
+    fn settled(mut self) -> OfflineCluster {
         self.book.settle();
-        self
+        OfflineCluster { samples: OnceCell::new(), readdressing: RefCell::default(), ..self }
+    }
+
+    fn sample_addresses(&self) -> Vec<IpAddr> {
+        self.samples.get_or_init(|| self.book.sample_addresses()).clone()
     }
 
     /// Returns the policies whose tier the manifests lack, so that their order is unknown, by the tier's name.
@@ -289,7 +303,7 @@ impl OfflineCluster {
                 }
             }
         }
-        let pod = self.unknown_address(asked)?;
+        let pod = self.unknown_address(asked, (client, server), verdict)?;
         Some(format!(
             "the verdict depends on the address of {pod}, which is unknown; add status.podIPs to the Pod, as in the output of \
              kubectl get pods -o yaml"
@@ -350,38 +364,34 @@ impl OfflineCluster {
     }
 
     /// Returns a pod of a connection whose address the manifests do not give, if the verdict depends on that address.
-    fn unknown_address(&self, asked: &Explain) -> Option<&str> {
-        let (client, server) = self.ends(asked).ok()?;
-        let verdict = explain(&self.book, asked, (client, server)).verdict;
-        let of_pools = self.pools.iter().filter_map(|pool| pool.nth(2));
-        let samples = self.book.sample_addresses().into_iter().chain(of_pools).filter(|address| {
-            address.is_ipv4() == client.is_ipv4()
-                && self.may_be_pod(*address)
+    fn unknown_address(&self, asked: &Explain, ends: (IpAddr, IpAddr), verdict: Verdict) -> Option<&str> {
+        let mut readdressing = self.readdressing.borrow_mut();
+        for unknown in <[IpAddr; 2]>::from(ends).into_iter().filter(is_synthetic) {
+            let is_holder = |party: &&Party| party.node.is_none() && party.addresses.contains(&unknown);
+            let Some(pod) = self.parties.iter().find(is_holder) else { continue };
+            let differs = |book: &Rulebook<String>, address: IpAddr| {
+                let moved = <[IpAddr; 2]>::from(ends).map(|end| if end == unknown { address } else { end });
+                explain(book, asked, moved.into()).verdict != verdict
+            };
+            let readdressing =
+                readdressing.get_or_insert_with(|| Readdressing::new(self.free_pod_addresses()));
+            if readdressing.any(&self.book, (&pod.name, unknown), differs) {
+                return Some(&pod.name);
+            }
+        }
+        None
+    }
+
+    /// Returns an unused address from each pool, and from each range that rules tell apart and in which a pod could be.
+    fn free_pod_addresses(&self) -> Vec<IpAddr> {
+        let mut all = self.sample_addresses();
+        all.extend(self.pools.iter().filter_map(|pool| pool.nth(2)));
+        all.retain(|address| {
+            self.may_be_pod(*address)
                 && self.book.engine().endpoints_at(*address).next().is_none()
                 && !self.parties.iter().any(|party| party.node.is_some() && party.addresses.contains(address))
         });
-        let samples: Vec<IpAddr> = samples.collect();
-        [client, server].into_iter().filter(|end| is_synthetic(end) && !samples.is_empty()).find_map(
-            |unknown| {
-                let pod = self
-                    .parties
-                    .iter()
-                    .find(|party| party.node.is_none() && party.addresses.contains(&unknown))?;
-                let endpoint = self.book.engine().endpoint(&pod.name)?;
-                let mut book = self.book.clone();
-                let changes_verdict = |sample: &IpAddr| {
-                    book.set_endpoint(
-                        &pod.name,
-                        Some(Endpoint { addresses: [*sample].into(), ..endpoint.clone() }),
-                    );
-                    book.settle();
-                    let [client, server] =
-                        [client, server].map(|end| if end == unknown { *sample } else { end });
-                    explain(&book, asked, (client, server)).verdict != verdict
-                };
-                samples.iter().any(changes_verdict).then_some(pod.name.as_str())
-            },
-        )
+        all
     }
 
     /// Returns true if a selector is for nodes, and the manifests describe none.
@@ -545,7 +555,7 @@ impl OfflineCluster {
             PartyRef::Node(node) => format!("node:{node}"),
             PartyRef::Pod(pod) => pod.to_string(),
             // The name is assumed to have an address that no rule mentions.
-            PartyRef::Name(_) => return Ok(self.book.sample_addresses()),
+            PartyRef::Name(_) => return Ok(self.sample_addresses()),
         };
         let party = self.parties.iter().find(|party| party.name == name);
         party.map(|party| party.addresses.clone()).ok_or_else(|| UnknownParty::NotFound(asked.clone()))

@@ -384,6 +384,32 @@ spec: {ingress: [{action: Allow, source: {nets: [10.0.0.0/8, 0.0.0.0/0], notNets
 }
 
 #[test]
+fn doubts_about_addresses_do_not_depend_on_earlier_questions() {
+    let pod = |name: &str| format!("{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}}}\n---\n");
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: a}, spec: {podSelector: {}, \
+        ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8}}], ports: [{port: 80}]}, {from: [{podSelector: {}}], ports: [{port: 81}]}]}}";
+    let site = OfflineCluster::new(&objects(&format!("{}{}{policy}", pod("one"), pod("two"))));
+    for _ in 0..2 {
+        for (from, to, port) in
+            [("one", "two", 81), ("one", "two", 80), ("two", "one", 81), ("two", "one", 80)]
+        {
+            let doubt = site.doubt(&Explain {
+                source: format!("default/{from}").parse().unwrap(),
+                destination: format!("default/{to}").parse().unwrap(),
+                port,
+                protocol: ProtocolNumber::TCP,
+                family: None,
+                source_port: None,
+                icmp: None,
+                http: None,
+            });
+            let names_client = doubt.map(|text| text.contains(&format!("address of default/{from},")));
+            assert_eq!(names_client, (port == 80).then_some(true), "{from} to {to}:{port}");
+        }
+    }
+}
+
+#[test]
 fn explain_rejects_unknown_parties_and_mixed_families() {
     let site = site(&[]);
     let asked = |from: &str, to: &str| Explain {

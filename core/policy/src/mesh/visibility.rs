@@ -65,7 +65,7 @@ pub(super) fn waypoint_enforces(policy: &Policy, rule: &Rule) -> bool {
 /// is the first rule in "allow the own namespace; deny port 8080; allow all".
 fn shortcuts<'a>(policies: &'a [Cow<'a, Policy>], pools: &AddressRanges) -> BTreeSet<(&'a PolicyId, usize)> {
     let mut found = BTreeSet::new();
-    // The rules are read backwards. Each flag is about a client that no earlier rule has matched.
+    // The loop goes from the last rule to the first. The flags record what the rules after the current one can do to a client.
     let mut waypoint_may_admit = true;
     let mut later_tier_denies = false;
     for (position, tier) in policies.chunk_by(|one, next| one.tier == next.tier).rev().enumerate() {

@@ -272,6 +272,22 @@ fn a_canary_waypoint_has_the_same_routes() {
 }
 
 #[test]
+fn the_dns_name_of_a_pod_leads_to_that_pod() {
+    let server = address(&cluster(&[], false), "amb/web").to_string().replace('.', "-");
+    let entry = Routing::named("untunneled-entry-for-a-service").objects[0];
+    let entry = entry.replace("web.amb", &format!("{server}.amb.pod.cluster.local"));
+    let asked =
+        query(Party::Pod("amb/frontend".parse().unwrap()), Party::Address("192.0.2.10".parse().unwrap()), 80);
+    // The policy allows the waypoint and every outside server, but not this pod.
+    let spec = "{selector: app == 'frontend', egress: [{action: Deny, destination: {selector: app == 'web'}}, {action: Allow}]}";
+    for (policies, expected) in [(vec![], Verdict::Allow), (vec![["calico", "amb", spec]], Verdict::Deny)] {
+        let objects = parse("test.yaml", &manifests(&policies, false)).unwrap();
+        let site = OfflineCluster::new(&objects).with_routes(&[route(&entry).unwrap()]);
+        assert_eq!(site.explain(&asked).unwrap().verdict, expected);
+    }
+}
+
+#[test]
 fn a_name_means_the_entry_in_the_clients_namespace() {
     let entry = |namespace: &str, server: &str| {
         format!(

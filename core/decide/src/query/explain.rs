@@ -140,7 +140,7 @@ fn through_waypoint(
         let route = journey.route(&Flow::from_query(query, trace.from, *address));
         if route.is_some_and(|route| route.waypoint.is_some()) {
             // No packet has the Service's address, so what later stages have found about its path does not apply.
-            trace.findings.retain(|finding| matches!(finding, Finding::Mesh(_)));
+            trace.findings.retain(|finding| matches!(finding, Finding::Mesh(_) | Finding::Isolated(_)));
             return Some(trace);
         }
     }
